@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from simdist.errors import InputError
+from simdist.ray.internals import find_private
 
 #: Timeouts, in seconds, for opening the connection and for the reply of the Ray head.
 OPEN_SECONDS = 4
@@ -38,7 +39,11 @@ else:
     sys.exit()
 print(host, flush=True)
 signal.alarm(0)
-from ray._raylet import GcsClient
+try:
+    from ray._raylet import GcsClient
+except ImportError:  # this Ray cannot be queried, so leave the check to ray.init
+    print("ray")
+    sys.exit()
 signal.alarm(int(to_answer))
 try:
     head = GcsClient(address=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
@@ -73,14 +78,16 @@ def find_head(address: str) -> RayHead:
     Raises:
         InputError: if there is no head, it requires a token, or this machine is not a node of its cluster.
     """
-    from ray._private import services
-
+    find_address = find_private("ray._private.services:get_ray_address_from_environment")
+    canonicalize = find_private("ray._private.services:canonicalize_bootstrap_address") or str
     prefix = f"--ray-address: got {address!r}"
     reject_client_address(address)
+    if address == "auto" and find_address is None:  # Leave the search to ray.init.
+        return RayHead(address, loopback=False)
     try:
-        resolved = services.get_ray_address_from_environment(address, None) if address == "auto" else address
+        resolved = find_address(address, None) if address == "auto" else address
         # Ray replaces 127.0.0.1 with this machine's network address, on which the head may not be listening.
-        host, port = _split_address(services.canonicalize_bootstrap_address(resolved) or "")
+        host, port = _split_address(canonicalize(resolved) or "")
     except (ConnectionError, ValueError, OSError) as error:
         raise InputError(f"{prefix}, which is not the address of a Ray head ({error}); {_EXPECTED}") from error
     answer = _ask(port, *dict.fromkeys([host, _split_address(resolved)[0]]))
@@ -132,15 +139,14 @@ def _check_local_node(what: str, head: str, nodes: Sequence[_Node]) -> None:
     Args:
         nodes: the live nodes; empty if the head did not report them.
     """
-    from ray._private import services
-
-    if not nodes or not hasattr(services, "find_node_ids"):
+    find_node_ids = find_private("ray._private.services:find_node_ids")
+    if not nodes or find_node_ids is None:
         return
     submit = (
         f"`ray job submit --address=http://{head.rpartition(':')[0]}:8265 --working-dir=. -- "
         "simdist run SCENARIO --engine ray --ray-address auto`"
     )
-    local = services.find_node_ids()
+    local = find_node_ids()
     local_nodes = [node for node in nodes if node.id in local]
     if not local_nodes:
         addresses = sorted({node.address for node in nodes})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 import torch
@@ -13,7 +13,11 @@ import torch
 from simdist.errors import InputError
 from simdist.ray.address import find_head
 from simdist.ray.embedded import bind_to_loopback, preserve_sigterm_handler, shutdown_ray, start_embedded
+from simdist.ray.internals import patch_private
 from simdist.ray.runtime_env import build_runtime_env, upload_full_package
+
+#: Holds the patch that hides Ray's reports while simdist is connected.
+_hidden_reports = ExitStack()
 
 
 def count_cores() -> int:
@@ -112,16 +116,14 @@ def first_line(error: BaseException | None) -> str:
     return lines[0] if lines else type(error).__name__
 
 
-def _set_ray_reports(shown: bool, _original: list[Any] = []) -> None:  # noqa: B006 - the default stores Ray's original function
+def _set_ray_reports(shown: bool) -> None:
     """Enable or disable Ray's verbose reports of lost processes on stdout; simdist's errors summarize them.
 
     Ray has no setting for this, so a private function is patched. If that function is missing, the reports stay
     enabled.
     """
-    import ray._private.worker as inside
-
-    if not shown and not _original and hasattr(inside, "print_to_stdstream"):
-        _original.append(inside.print_to_stdstream)
-        inside.print_to_stdstream = lambda *_, **__: None
-    elif shown and _original:
-        inside.print_to_stdstream = _original.pop()
+    _hidden_reports.close()
+    if not shown:
+        _hidden_reports.enter_context(
+            patch_private("ray._private.worker", "print_to_stdstream", lambda _: lambda *args, **kwargs: None)
+        )

@@ -1,7 +1,7 @@
 """Embedded Ray instance that is private to this process, listens on loopback and uses a temporary folder.
 
-Ray has no settings for some of this, so private Ray attributes are patched during startup. A Ray version that does not
-use those attributes starts with its default behavior.
+Ray has no settings for some of this, so private Ray attributes are patched during startup. A Ray version that lacks
+an attribute keeps its default behavior, with a warning if that weakens the isolation.
 """
 
 from __future__ import annotations
@@ -12,17 +12,21 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.ray.fork_server import fork_server
-from simdist.ray.isolation import disable_api_server, ensure_auth_token
+from simdist.ray.internals import patch_private
+from simdist.ray.isolation import disable_api_server, ensure_auth_token, warn_not_isolated
 
 #: Bytes that Ray's longest socket path adds to the temporary directory, and the maximum length of a socket path.
 _SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
+
+#: Ray's setting for clusters of several machines. Without them, Ray uses only the loopback address.
+_CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
 
 #: Resources that are released when the embedded Ray shuts down.
 _resources = ExitStack()
@@ -65,14 +69,10 @@ def preserve_sigterm_handler() -> Iterator[None]:
 
     Ray's C++ core also installs a handler, which prints a stack trace, so the Python handler is reinstalled on exit.
     """
-    import ray._private.utils as inside
-
-    original = inside.set_sigterm_handler
-    inside.set_sigterm_handler = lambda handler: None
     try:
-        yield
+        with patch_private("ray._private.utils", "set_sigterm_handler", lambda _: lambda handler: None):
+            yield
     finally:
-        inside.set_sigterm_handler = original
         python_handler = signal.getsignal(signal.SIGTERM)
         if python_handler is not None and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, python_handler)
@@ -85,19 +85,19 @@ def bind_to_loopback() -> Iterator[None]:
     Both Ray's constant and its environment variable are set: Ray reads the variable at import time, which may have
     passed already, and again in each process that it starts.
     """
-    from ray._private import ray_constants as inside
-
-    name = inside.ENABLE_RAY_CLUSTERS_ENV_VAR
-    before, setting = os.environ.get(name), inside.ENABLE_RAY_CLUSTER
-    os.environ[name], inside.ENABLE_RAY_CLUSTER = "0", False
-    try:
-        yield
-    finally:
-        inside.ENABLE_RAY_CLUSTER = setting
-        if before is None:
-            del os.environ[name]
-        else:
-            os.environ[name] = before
+    # Patch first, so that the value to restore is not one that Ray has just read from the variable.
+    with patch_private("ray._private.ray_constants", "ENABLE_RAY_CLUSTER", lambda _: False) as patched:
+        if not patched:
+            warn_not_isolated("listen on all network interfaces")
+        before = os.environ.get(_CLUSTER_VARIABLE)
+        os.environ[_CLUSTER_VARIABLE] = "0"
+        try:
+            yield
+        finally:
+            if before is None:
+                del os.environ[_CLUSTER_VARIABLE]
+            else:
+                os.environ[_CLUSTER_VARIABLE] = before
 
 
 @contextmanager
@@ -108,21 +108,17 @@ def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[s
     still saving. Sessions are used only on Linux; elsewhere Ray relies on the process group to clean up after this
     process dies.
     """
-    import ray._private.services
 
-    inside: Any = ray._private.services
-    original = inside.ConsolePopen
+    def wrap(original: Any) -> Callable[..., Any]:
+        def start(command: Sequence[str], *args: Any, **settings: Any) -> Any:
+            command = [_insert_fork_client(argument, forked) for argument in command]
+            started.append(original(command, *args, **{**settings, "start_new_session": sys.platform == "linux"}))
+            return started[-1]
 
-    def start(command: Sequence[str], *args: Any, **settings: Any) -> Any:
-        command = [_insert_fork_client(argument, forked) for argument in command]
-        started.append(original(command, *args, **settings, start_new_session=sys.platform == "linux"))
-        return started[-1]
+        return start
 
-    inside.ConsolePopen = start
-    try:
+    with patch_private("ray._private.services", "ConsolePopen", wrap):
         yield
-    finally:
-        inside.ConsolePopen = original
 
 
 def _insert_fork_client(word: str, forked: Sequence[str]) -> str:

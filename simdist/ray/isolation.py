@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import secrets
+import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+
+from simdist.ray.internals import find_private, patch_private
 
 
 @contextmanager
@@ -18,15 +20,20 @@ def disable_api_server() -> Iterator[None]:
     cloud metadata addresses before it checks ``RAY_USAGE_STATS_ENABLED``. Tasks and actors do not need the process,
     and Ray has no public setting that turns it off.
     """
-    import ray._private.node
-
-    node: Any = ray._private.node.Node
-    original = node.start_api_server
-    node.start_api_server = lambda *args, **kwargs: None
-    try:
+    with patch_private("ray._private.node:Node", "start_api_server", lambda _: lambda *args, **kwargs: None) as patched:
+        if not patched:
+            warn_not_isolated("query cloud metadata addresses")
         yield
-    finally:
-        node.start_api_server = original
+
+
+def warn_not_isolated(consequence: str) -> None:
+    """Warn that the installed Ray lacks a private name that the isolation relies on."""
+    warnings.warn(
+        f"simdist cannot fully isolate this version of Ray, which may {consequence}; install the version in simdist's "
+        "constraints.txt",
+        RuntimeWarning,
+        stacklevel=2,
+    )
 
 
 def ensure_auth_token() -> None:
@@ -38,10 +45,8 @@ def ensure_auth_token() -> None:
     if os.environ.get("RAY_AUTH_MODE", "token").lower() != "token" or _has_auth_token():
         return
     os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
-    with suppress(ImportError):  # older versions of Ray have no authentication
-        from ray._raylet import AuthenticationTokenLoader  # type: ignore[attr-defined]  # missing from Ray's stubs
-
-        AuthenticationTokenLoader.instance().reset_cache()
+    if loader := find_private("ray._raylet:AuthenticationTokenLoader"):  # older versions of Ray have no authentication
+        loader.instance().reset_cache()
 
 
 def _has_auth_token() -> bool:

@@ -17,11 +17,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.ray.internals import find_private, patch_private
 from simdist.registry import collect_notebook_definitions, register_notebook_definitions
 
 PACKAGE = Path(__file__).parents[1]
@@ -83,21 +84,15 @@ def upload_full_package() -> Iterator[None]:
     Ray applies ``excludes`` to ``py_modules`` too and has no setting to prevent it. An excluded symlink named
     ``results`` would otherwise remove ``simdist.results`` from the upload.
     """
-    import ray._private.worker as inside
 
-    upload: Any = getattr(inside, _UPLOAD, None)
-
-    def whole(env: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+    def whole(upload: Any, env: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         if env.get("py_modules") != [str(PACKAGE)]:
             return upload(env, *args, **kwargs)
         env["py_modules"] = upload({**env, "excludes": ["__pycache__"]}, *args, **kwargs)["py_modules"]
         return env
 
-    setattr(inside, _UPLOAD, whole)
-    try:
+    with patch_private("ray._private.worker", _UPLOAD, lambda upload: partial(whole, upload)):
         yield
-    finally:
-        setattr(inside, _UPLOAD, upload)
 
 
 def _check_upload_size(folder: str, excludes: Sequence[str]) -> None:
@@ -126,8 +121,7 @@ def measure_upload_sizes(folder: Path, excludes: Sequence[str]) -> dict[str, int
 
     This uses private Ray functions; the result is empty if the installed Ray version lacks them.
     """
-    from ray._private.runtime_env import packaging as inside
-
+    inside = find_private("ray._private.runtime_env.packaging")
     sizes: dict[str, int] = defaultdict(int)
 
     def weigh(path: Path) -> None:
