@@ -13,6 +13,11 @@ SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do ca
 # Keep the order from tests/conftest.py, which starts long files first to balance the processes.
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
+# `make test-lowest` has its own environment. LOWEST_TESTS selects its tests.
+LOWEST := build/lowest
+LOWEST_TESTS ?= tests/api tests/commands tests/files tests/results tests/scenario tests/tracking tests/workloads \
+	tests/ray/test_engine.py
+
 # One thread per process: the processes share few cores, and sums must not depend on the thread count.
 export OMP_NUM_THREADS ?= 1
 export PIP_DISABLE_PIP_VERSION_CHECK ?= 1
@@ -49,6 +54,21 @@ test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
 	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device -m "slow or gpu or not slow"
+
+test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)
+	$(subst $(BIN),$(LOWEST)/bin,$(PYTEST)) -o filterwarnings= $(LOWEST_TESTS)
+
+# Turn each lower bound into a pin, but keep the tested versions of the test tools.
+$(LOWEST)/.installed: pyproject.toml constraints.txt
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 11))' || \
+		{ echo "simdist: the oldest versions need Python 3.10 or 3.11: make test-lowest PYTHON=python3.11" >&2; exit 2; }
+	$(PYTHON) -m venv --clear $(LOWEST)
+	sed -n '/^dependencies = /,/^docs = /p' pyproject.toml | grep -oE '"[A-Za-z0-9_.-]+>=[0-9.]+' | \
+		sed 's/"//; s/>=/==/' > $(LOWEST)/pins.txt
+	grep -E '^(pytest|hypothesis)' constraints.txt > $(LOWEST)/tools.txt
+	$(LOWEST)/bin/python -m pip install --quiet --constraint $(LOWEST)/pins.txt --requirement $(LOWEST)/tools.txt \
+		--editable '.[all,tensorboard,wandb]'
+	@touch $@
 
 fidelity: $(STAMP) ## compare simulated times with the committed measurements
 	$(BIN)/python -m analysis.fidelity
