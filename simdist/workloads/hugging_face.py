@@ -1,4 +1,4 @@
-"""Loading of language models and tokenizers from Hugging Face ``transformers``.
+"""Loading and saving of language models and tokenizers from Hugging Face ``transformers``.
 
 A model name is an architecture (``gpt2``), a model on huggingface.co (``distilbert/distilgpt2``) or a local folder
 (``./mine``). Only the second kind uses the network. Code shipped with a model is never executed.
@@ -6,7 +6,10 @@ A model name is an architecture (``gpt2``), a model on huggingface.co (``distilb
 
 from __future__ import annotations
 
+import copy
+import sys
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -17,13 +20,13 @@ from torch import nn
 
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.settings import resolve_absolute_path
+from simdist.workloads import config_overrides
 
 #: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
 _CHUNK_CHARS = 1 << 20
-#: A key that ``from_dict`` accepts although it is not an attribute of any configuration.
-_ATTENTION = "attn_implementation"
-#: Configuration values of a byte-level model without special tokens.
-_BYTES = {"vocab_size": 256, "bos_token_id": None, "eos_token_id": None, "pad_token_id": None}
+_TOKENIZER_REMEDY = (
+    "expected workload.tokenizer: bytes, or a model or folder with a tokenizer, such as openai-community/gpt2"
+)
 
 
 def normalize_model_name(name: str) -> str:
@@ -37,63 +40,101 @@ def is_architecture(name: str) -> bool:
 
 
 def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_bytes: bool) -> Any:
-    """Load a model's configuration and apply overrides.
+    """Load a model's configuration with overrides, as ``AutoConfig.for_model`` or ``from_pretrained`` does.
 
     Args:
         name: An architecture, which starts from its default configuration, or a Hub model or folder.
         revision: Revision of a model on huggingface.co.
-        changes: Overrides, keyed by configuration attribute.
+        changes: Overrides, keyed by configuration attribute. A mapping updates a sub-configuration.
         on_bytes: Whether the model trains on raw bytes. An architecture then defaults to a vocabulary of 256 without
             special tokens.
 
     Raises:
-        InputError: If transformers is not installed, the model is unknown or not a causal language model, or an
-            override is invalid.
+        InputError: If transformers is not installed, the model is unknown or not a language model, or an override is
+            invalid.
     """
     library = _import_transformers()
-    config_classes, saved = library.CONFIG_MAPPING, dict[str, Any]()
-    if is_architecture(name):
-        kind = name
-    else:
-        saved, _ = _load(library.PreTrainedConfig.get_config_dict, name, revision)
-        kind = saved.get("model_type")
-    if kind not in config_classes:
+    saved = {} if is_architecture(name) else _load(library.PreTrainedConfig.get_config_dict, name, revision)[0]
+    kind = name if is_architecture(name) else saved.get("model_type")
+    if kind not in library.CONFIG_MAPPING:
         type_hint = "" if kind == name else f" of model type {kind!r}"
         raise InputError(
             f"workload.model: got {name!r}{type_hint}, which is unknown to transformers {library.__version__}; "
             "expected an architecture, such as gpt2 or llama, a model on huggingface.co, such as "
-            f"distilbert/distilgpt2, or a folder, such as ./mine.{suggest(str(kind), config_classes)}"
+            f"distilbert/distilgpt2, or a folder, such as ./mine.{suggest(str(kind), library.CONFIG_MAPPING)}"
         )
-    default = config_classes[kind]()
-    for key in changes:
-        if not (key in saved or hasattr(default, key) or key == _ATTENTION):
-            raise InputError(
-                f"workload.config: got {key!r}, which is not in the configuration of {name!r}; expected one of its "
-                f"keys.{suggest(key, default.to_dict())}"
-            )
-    if on_bytes and not saved:
-        saved = {key: value for key, value in _BYTES.items() if hasattr(default, key)}
-    # Resolve aliases, such as hidden_size for GPT-2's n_embd.
-    changes = {default.attribute_map.get(key, key): value for key, value in changes.items()}
+    loaded = None if is_architecture(name) else _load(library.AutoConfig.from_pretrained, name, revision)
+    changes = copy.deepcopy(dict(changes))  # transformers modifies nested values
     try:
-        config = config_classes[kind].from_dict({**saved, **changes})
+        if loaded is None:
+            config = _configure_architecture(name, changes, on_bytes)
+        else:
+            config = _override_saved_config(name, loaded, saved, changes)
+        # Reject now what transformers would refuse to save after training.
+        getattr(config, "validate", lambda: None)()
+    except InputError:
+        raise
     except Exception as error:  # configuration validators may raise anything
         raise InputError(
             f"workload.config: got {changes}, which is invalid for {name!r}: {_one_line(error)}"
         ) from error
-    if type(config) not in library.MODEL_FOR_CAUSAL_LM_MAPPING:
+    if _select_auto_class(config) is None:
         raise InputError(
-            f"workload.model: got {name!r} of model type {kind!r}, which does not predict the next token; expected a "
-            "causal language model, such as gpt2 (use workload.name: module for other models)"
+            f"workload.model: got {name!r} of model type {kind!r}, which does not generate text from text; expected a "
+            "causal, encoder-decoder or multimodal language model, such as gpt2, t5 or llava (use workload.name: "
+            "module for other models)"
         )
-    attention = str(config._attn_implementation)
-    if "/" in attention:
-        raise InputError(
-            f"workload.config: got attention implementation {attention!r}, which would run code from huggingface.co; "
-            "expected attn_implementation: sdpa, or eager"
-        )
-    config.use_cache = False
+    for part in config_overrides.iter_configs(config):
+        for key in config_overrides.KERNEL_KEYS:
+            if "/" in (kernel := str(getattr(part, f"_{key}", None))):
+                raise InputError(
+                    f"workload.config: got {key} {kernel!r}, which would run code from huggingface.co; expected one "
+                    "that comes with transformers, such as eager"
+                )
     return config
+
+
+def _configure_architecture(name: str, changes: dict[str, Any], on_bytes: bool) -> Any:
+    config_class = _import_transformers().CONFIG_MAPPING[name]
+    try:
+        default = config_class()
+    except Exception:  # a generic composite such as encoder-decoder has no defaults, and may raise anything
+        default = config_class(**copy.deepcopy(changes))
+    config_overrides.check_keys(default, changes, name, config_overrides.constructor_keys(default))
+    # Resolve aliases, such as hidden_size for GPT-2's n_embd, so that the constructor derives other values from them.
+    changes = {default.attribute_map.get(key, key): value for key, value in changes.items()}
+    config = config_class(**(config_overrides.add_byte_defaults(default, changes) if on_bytes else changes))
+    if config.is_encoder_decoder and getattr(config, "decoder_start_token_id", None) is None:
+        config.decoder_start_token_id = config.get_text_config(decoder=True).pad_token_id  # T5's convention
+    return config
+
+
+def _override_saved_config(name: str, loaded: Any, saved: Mapping[str, Any], changes: dict[str, Any]) -> Any:
+    config_overrides.check_keys(loaded, changes, name, saved)
+    # Files from earlier versions of transformers have keys, such as rope_theta, that only the constructor reads.
+    former = {key: value for key, value in changes.items() if key in saved and not hasattr(loaded, key)}
+    values = copy.deepcopy({**saved, **former, "model_type": loaded.model_type})
+    for key in changes.keys() & loaded.sub_configs.keys():
+        if (part := getattr(loaded, key)) is not None and isinstance(changes[key], Mapping):
+            # transformers rebuilds an overridden sub-configuration, which validates its per-layer lists.
+            layers = changes[key].get("num_hidden_layers")
+            lists = {} if layers is None else config_overrides.per_layer_lists(part, layers)
+            changes[key] = {**lists, **changes[key]}
+    config = type(loaded).from_dict(values, **changes)
+    if hasattr(config, "num_hidden_layers"):
+        config.update(config_overrides.per_layer_lists(config, config.num_hidden_layers))
+    return config
+
+
+def _select_auto_class(config: Any) -> Any:
+    """Return the ``AutoModelFor...`` class that trains the model on text, or None if there is none."""
+    library = _import_transformers()
+    causal = (library.MODEL_FOR_CAUSAL_LM_MAPPING, library.AutoModelForCausalLM)
+    seq2seq = (library.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING, library.AutoModelForSeq2SeqLM)
+    multimodal = (library.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, library.AutoModelForImageTextToText)
+    # The causal class of an encoder-decoder model such as BART is only its decoder.
+    candidates = (seq2seq, causal, multimodal) if config.is_encoder_decoder else (causal, multimodal, seq2seq)
+    return next((auto_class for mapping, auto_class in candidates if type(config) in mapping), None)
 
 
 def create_model(name: str, config: Any) -> nn.Module:
@@ -103,7 +144,9 @@ def create_model(name: str, config: Any) -> nn.Module:
         InputError: If the configuration values are inconsistent.
     """
     try:
-        model: nn.Module = _import_transformers().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+        model: nn.Module = _select_auto_class(config).from_config(
+            copy.deepcopy(config), dtype=torch.float32, trust_remote_code=False
+        )
     except Exception as error:  # model code may raise anything
         raise InputError(
             f"workload.config: cannot build {name!r} from this configuration: {_one_line(error)}; expected consistent "
@@ -113,13 +156,11 @@ def create_model(name: str, config: Any) -> nn.Module:
 
 
 def create_meta_model(name: str, config: Any) -> nn.Module:
-    """Create a model on the meta device, adjusted so that its forward pass runs there; see :func:`create_model`."""
-    # Without a KV cache, transformers reads the position IDs to detect packed sequences, which fails on meta tensors.
-    config.use_cache = True
+    """Create a model on the meta device; see :func:`create_model`."""
     with torch.device("meta"):
         model = create_model(name, config)
-    # Drop the KV cache from the output; otherwise it would count as live memory.
-    model.register_forward_hook(lambda _, given, output: type(output)(logits=output.logits))
+    # Forward passes on meta tensors need a KV cache. Drop it from the output; otherwise it would count as live memory.
+    model.register_forward_hook(lambda _, given, output: type(output)(loss=output.loss, logits=output.logits))
     return model
 
 
@@ -129,7 +170,7 @@ def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
     Raises:
         InputError: If the weights are missing or unreachable, or their shapes do not match the configuration.
     """
-    loading = _import_transformers().AutoModelForCausalLM.from_pretrained
+    loading = _select_auto_class(config).from_pretrained
     model: nn.Module = _load(loading, name, revision, config=config, dtype=torch.float32)
     return model.train()
 
@@ -138,16 +179,72 @@ def load_tokenizer(name: str, revision: str) -> Callable[[str], npt.NDArray[np.i
     """Return a function that tokenizes a string with the model's tokenizer, without adding special tokens.
 
     Raises:
-        InputError: If the tokenizer cannot be loaded.
+        InputError: If the model has no tokenizer. The function raises it if the tokenizer does not know the text.
     """
-    tokenizer = _load(_import_transformers().AutoTokenizer.from_pretrained, name, revision)
+    tokenizer = _open_tokenizer(name, revision)
 
     def cut(text: str) -> npt.NDArray[np.int32]:
         pieces = (text[start : start + _CHUNK_CHARS] for start in range(0, len(text), _CHUNK_CHARS))
         chunk_ids = [tokenizer(piece, add_special_tokens=False, verbose=False)["input_ids"] for piece in pieces]
-        return np.concatenate([np.asarray(ids, np.int32) for ids in chunk_ids])
+        tokens = np.concatenate([np.zeros(0, np.int32), *(np.asarray(ids, np.int32) for ids in chunk_ids)])
+        unknown = np.count_nonzero(tokens == tokenizer.unk_token_id)
+        # GPT-2's unknown token is also its separator, which a text may contain.
+        if 2 * unknown > len(tokens) and tokenizer.unk_token not in text:
+            raise InputError(
+                f"got the tokenizer of {name!r}, which turns {unknown / len(tokens):.0%} of the corpus into "
+                f"{tokenizer.unk_token}; {_TOKENIZER_REMEDY}"
+            )
+        return tokens
 
     return cut
+
+
+def _open_tokenizer(name: str, revision: str) -> Any:
+    try:
+        tokenizer = _load(_import_transformers().AutoTokenizer.from_pretrained, name, revision)
+    except InputError as error:
+        reason = _one_line(error.__cause__ or error)
+        raise InputError(f"got {name!r}, whose tokenizer cannot be loaded: {reason}; {_TOKENIZER_REMEDY}") from error
+    # Without tokenizer files, transformers returns a placeholder that has only special tokens and perhaps a space.
+    if len(tokenizer.get_vocab().keys() - {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()}) < 2:
+        raise InputError(f"got {name!r}, which has no tokenizer; {_TOKENIZER_REMEDY}")
+    return tokenizer
+
+
+def save_tokenizer(name: str, revision: str, folder: Path) -> None:
+    """Write a model's tokenizer to ``folder``.
+
+    Raises:
+        InputError: If the model has no tokenizer.
+    """
+    _open_tokenizer(name, revision).save_pretrained(folder)
+
+
+def save_byte_tokenizer(folder: Path) -> None:
+    """Write a tokenizer whose token IDs are the UTF-8 bytes of the text to ``folder``."""
+    import tokenizers
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+    vocabulary = {character: byte for byte, character in bytes_to_unicode().items()}
+    backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, []))
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    backend.decoder = tokenizers.decoders.ByteLevel()
+    _import_transformers().PreTrainedTokenizerFast(tokenizer_object=backend).save_pretrained(folder)
+
+
+def save_config(model: Any, folder: Path) -> None:
+    """Write the configuration files that ``from_pretrained`` reads, if ``model`` is a model of transformers."""
+    library = sys.modules.get("transformers.modeling_utils")
+    if library is None or not isinstance(model, library.PreTrainedModel):
+        return
+    config = copy.deepcopy(model.config)
+    config.architectures = [type(model).__name__]
+    for part in config_overrides.iter_configs(config):
+        part.dtype = model.dtype
+    # Unlike save_pretrained, this does not reject values that the model was loaded and trained with.
+    config.to_json_file(folder / "config.json")
+    if model.can_generate():
+        model.generation_config.to_json_file(folder / "generation_config.json")
 
 
 def _load(loading: Callable[..., Any], name: str, revision: str, **more: Any) -> Any:
@@ -168,7 +265,7 @@ def _load(loading: Callable[..., Any], name: str, revision: str, **more: Any) ->
         ) from error
 
 
-def _one_line(error: Exception) -> str:
+def _one_line(error: BaseException) -> str:
     """Return the error message collapsed to a single line."""
     return " ".join(str(error).split()).removesuffix(".") or type(error).__name__
 

@@ -1,9 +1,11 @@
-"""Workload for pretraining or fine-tuning any causal language model from Hugging Face ``transformers``."""
+"""Workload for pretraining or fine-tuning any language model from Hugging Face ``transformers``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
+from functools import lru_cache, partial
+from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
 import torch
@@ -25,8 +27,10 @@ from simdist.workloads.data.corpus import (
 )
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
+from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.rng import seed_global_rngs
+from simdist.workloads.text_objective import TextObjective
 from simdist.workloads.user_module import ModuleTask
 from simdist.workloads.workload import Size, Workload, workloads
 
@@ -35,17 +39,18 @@ BYTES = "bytes"
 
 @workloads.register("transformers")
 class Transformers(Workload):
-    """Any Hugging Face causal language model, trained from scratch or fine-tuned; needs the extra ``transformers``.
+    """Any Hugging Face language model, trained from scratch or fine-tuned; needs the extra ``transformers``.
 
-    The model keeps its original parameter names and is handled like a ``module`` workload (docs/models.md): its blocks
-    are FSDP units, tied weights are one parameter, and dropout is seeded from the run's seed, the step and the worker's
-    micro-batch.
+    The model computes its own loss, including auxiliary terms. A causal model predicts the next token, and an
+    encoder-decoder model the second half of a sequence from the first. It is otherwise handled like a ``module``
+    workload (docs/models.md): its blocks are FSDP units, tied weights are one parameter, and dropout is seeded from the
+    run's seed, the step and the worker's micro-batch.
 
     Attributes:
         model: An architecture (``gpt2``, ``llama``, ...) with its default configuration, a model on huggingface.co
             (``distilbert/distilgpt2``), or a local folder starting with ``./``, ``~`` or ``/``.
-        config: Overrides for the model's configuration, such as ``{n_layer: 2, n_embd: 64}``. The key
-            ``attn_implementation`` selects the attention implementation.
+        config: Overrides for the model's configuration, such as ``{n_layer: 2, n_embd: 64}`` or
+            ``{text_config: {head_dim: 32}}``. The key ``attn_implementation`` selects the attention implementation.
         pretrained: Whether to start from the published weights instead of a random initialization.
         revision: Branch, tag or commit of a model on huggingface.co. A branch can change between runs.
         tokenizer: ``bytes``, or the model whose tokenizer to use. If null, the tokenizer of ``model``, or bytes (a
@@ -62,8 +67,8 @@ class Transformers(Workload):
         units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
         roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
             inferred ones (``simdist check`` shows them).
-        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
-            becomes a separate parameter.
+        split: Mapping from parameter name patterns to the matrices that a weight fuses, which become separate
+            parameters: their number (3 for q, k and v), a list of their sizes, or ``{sizes, dim, interleaved}``.
         joins: Whether several emulated workers' batches may be concatenated into one pass, which speeds up the
             ``stacked`` engine. Requires a model without dropout. Checked against separate losses in steps 1, 2, 4, 8,
             ...
@@ -73,8 +78,9 @@ class Transformers(Workload):
     """
 
     loss_unit: ClassVar[str] = "nats per token"
-    # The remaining ModuleSettings are fixed for causal language models.
-    loss: ClassVar[str] = "simdist.workloads.transformers:next_token"
+    saves_model: ClassVar[bool] = True
+    # The remaining ModuleSettings are fixed for language models.
+    loss: ClassVar[None] = None
     target: ClassVar[None] = None
     unreached: ClassVar[None] = None
     changing: ClassVar[tuple[str, ...]] = ()
@@ -93,7 +99,7 @@ class Transformers(Workload):
     field: str = "text"
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
-    split: dict[str, PositiveInt] = Field(default_factory=dict)
+    split: dict[str, SplitSetting] = Field(default_factory=dict)
     joins: bool = False
     validation_batches: PositiveInt = 4
     repeat: bool = False
@@ -119,19 +125,48 @@ class Transformers(Workload):
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         config = self._load_config()
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
-            module, text = hugging_face.create_meta_model(self.model, config), None
+            module, text, save_tokenizer = hugging_face.create_meta_model(self.model, config), None, None
         else:
-            corpus = self._text(config.get_text_config().vocab_size)
-            text = WindowSampler(corpus, self.context, self.batch, seed, device)
+            corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
+            save_tokenizer = partial(self._save_tokenizer, corpus.unit != "bytes")
+            text = WindowSampler(self._tokenize(corpus, config), self.context, self.batch, seed, device)
             with seed_global_rngs(f"{seed}/model"):
                 module = (
                     hugging_face.load_pretrained(self.model, self.revision, config)
                     if self.pretrained
                     else hugging_face.create_model(self.model, config)
                 )
-            _check_causal(module, self.model, min(self.context, 16))
+        objective = TextObjective(module, self.model, self.context)
         check_module(module, self.model, dtype)
-        return ModuleTask(self, move_and_cast(module, dtype, device), _NextTokens(self, text), None, seed)
+        data = _TokenPairs(self, text, objective, tuple(self._iter_notes(config, module)))
+        module = _cast_model(module, dtype, device)
+        return ModuleTask(
+            self, module, data, None, seed, to_arguments=objective.to_arguments, save_tokenizer=save_tokenizer
+        )
+
+    def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:
+        trained, saved_as = type(module).__name__, config.architectures or ()
+        if saved_as and trained not in saved_as:
+            yield (
+                f"{self.model!r} was saved as {saved_as[0]} and is trained as {trained}; use workload.name: module for "
+                "another class"
+            )
+        for key in sorted(self.config.keys() & {"dtype", "torch_dtype"}):
+            yield f"workload.config.{key} has no effect; the scenario's dtype and precision apply"
+
+    def _save_tokenizer(self, pretokenized: bool, folder: Path) -> None:
+        name = self._tokenizer_name
+        if name != BYTES:
+            # A model that trains on token files need not have a tokenizer.
+            with suppress(InputError) if pretokenized else nullcontext():
+                hugging_face.save_tokenizer(name, self._tokenizer_revision, folder)
+        elif not pretokenized:
+            hugging_face.save_byte_tokenizer(folder)
+
+    @property
+    def _tokenizer_revision(self) -> str:
+        # The revision applies only to the model, not to a tokenizer from another repository.
+        return self.revision if self._tokenizer_name == self.model else "main"
 
     @property
     def _tokenizer_name(self) -> str:
@@ -152,76 +187,60 @@ class Transformers(Workload):
             )
         return config
 
-    def _text(self, vocabulary: int) -> Corpus:
-        corpus = load_corpus(self.corpus, self.format, self.parts, self.field)
+    def _tokenize(self, corpus: Corpus, config: Any) -> Corpus:
         if corpus.unit == "bytes" and self._tokenizer_name != BYTES:
-            # The revision applies only to the model, not to a tokenizer from another repository.
-            corpus = _tokenize_cached(
-                corpus, self._tokenizer_name, self.revision if self._tokenizer_name == self.model else "main"
-            )
+            corpus = _tokenize_cached(corpus, self._tokenizer_name, self._tokenizer_revision)
         elif corpus.unit != "bytes" and self.tokenizer is not None:
             raise InputError(
                 f"workload.tokenizer: got {self.tokenizer!r} with corpus {self.corpus!r}, which is already tokenized; "
                 "expected null"
             )
-        corpus.check_vocabulary(vocabulary, "workload.config={{vocab_size: {}}}")
+        text_config = config if hasattr(config, "vocab_size") else config.get_text_config(decoder=True)
+        key = "workload.config={{vocab_size: {}}}" if text_config is config else "the text model's vocab_size to {}"
+        corpus.check_vocabulary(text_config.vocab_size, key)
         corpus.check_length(self.context + 1)
         return corpus
 
 
 def next_token(output: Any, targets: Tensor) -> Tensor:
-    """Return the mean cross entropy of ``output.logits`` for ``targets`` [batch, context], in nats."""
+    """Return the mean cross entropy of ``output.logits`` for ``targets`` [batch, context], in nats.
+
+    This is a loss for a ``module`` workload. Unlike the model's own loss, it has no auxiliary terms.
+    """
     return F.cross_entropy(output.logits.flatten(0, 1), targets.flatten())
 
 
-class _NextTokens:
-    """Batches of (input tokens, next tokens), each int64 [batch, context]; meta tensors if ``text`` is None."""
+class _TokenPairs:
+    """Batches of (input tokens, target tokens), each int64 [batch, length]; meta tensors if ``text`` is None."""
 
-    def __init__(self, settings: Transformers, text: WindowSampler | None) -> None:
-        self._text, self._shape = text, (settings.batch, settings.context + 1)
+    def __init__(
+        self, settings: Transformers, text: WindowSampler | None, objective: TextObjective, notes: tuple[str, ...]
+    ) -> None:
+        self._text, self._shape, self._pair = text, (settings.batch, settings.context + 1), objective.to_pair
         self.examples = None if text is None else text.examples
-        self.notes = () if text is None else text.notes
+        self.notes = notes if text is None else (*text.notes, *notes)
         held_out = [] if text is None else text.validation(settings.validation_batches)
-        self.validation: Sequence[Any] = [_pair(tokens) for (tokens,) in held_out]
+        self.validation: Sequence[Any] = [self._pair(tokens) for (tokens,) in held_out]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, Tensor]:
         if self._text is None:
-            return _pair(torch.zeros(self._shape, dtype=torch.int64, device="meta"))
-        return _pair(self._text.batch(slot, step))
+            return self._pair(torch.zeros(self._shape, dtype=torch.int64, device="meta"))
+        return self._pair(self._text.batch(slot, step))
 
     def sha256(self) -> str:
         return "none (plan)" if self._text is None else self._text.sha256
 
 
-def _pair(tokens: Tensor) -> tuple[Tensor, Tensor]:
-    return tokens[:, :-1], tokens[:, 1:]
+def _cast_model(module: nn.Module, dtype: torch.dtype, device: torch.device) -> nn.Module:
+    """Move and cast a model, but keep its rotary frequencies in at least float32, as transformers does."""
+    frequencies = {name: x for name, x in module.named_buffers(remove_duplicate=False) if name.endswith("inv_freq")}
+    module = move_and_cast(module, dtype, device)
+    for name, x in frequencies.items() if dtype.itemsize < 4 else ():
+        layer, _, key = name.rpartition(".")
+        setattr(module.get_submodule(layer), key, x.to(device))
+    return module
 
 
 @lru_cache(maxsize=1)  # sweeps reuse one corpus; Corpus objects hash by identity
 def _tokenize_cached(corpus: Corpus, tokenizer: str, revision: str) -> Corpus:
     return tokenize_corpus(corpus, hugging_face.load_tokenizer(tokenizer, revision))
-
-
-def _check_causal(module: nn.Module, name: str, length: int) -> None:
-    """Reject a model whose predictions depend on future tokens, as BERT's do by default.
-
-    Raises:
-        InputError: If changing the last token changes the logits of earlier positions.
-    """
-    tokens = torch.zeros(2, length, dtype=torch.int64)
-    tokens[1, -1] = 1
-    module.eval()
-    try:
-        with torch.no_grad():
-            logits, perturbed_logits = module(tokens).logits[:, :-1]
-    except Exception as error:  # model code may raise anything
-        raise InputError(
-            f"workload.model: {name!r} raised {type(error).__name__} on {length} tokens: {error}; expected consistent "
-            "values in workload.config"
-        ) from error
-    module.train()
-    if not torch.allclose(logits, perturbed_logits, rtol=1e-3, atol=1e-4, equal_nan=True):
-        raise InputError(
-            f"workload.model: got {name!r}, whose predictions depend on future tokens; expected a causal model: for "
-            f"BERT-style models, set workload.config={{is_decoder: true}}"
-        )

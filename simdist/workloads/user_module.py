@@ -6,7 +6,8 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import Annotated, Any
+from pathlib import Path
+from typing import Annotated, Any, ClassVar
 
 import torch
 from pydantic import Field, model_validator
@@ -18,6 +19,7 @@ from simdist.compute_types import Checkpointing
 from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.settings import PositiveFloat, PositiveInt
+from simdist.workloads import hugging_face
 from simdist.workloads.callables import CallablePath, call_user_function, resolve_callable
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
@@ -26,6 +28,7 @@ from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import measure_units
+from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
@@ -74,8 +77,8 @@ class ModuleWorkload(Workload):
             such weight to ``head``, lookup tables and input convolutions to ``embedding``, and everything else to
             ``vector``. Use ``stacked`` for a stack of matrices (experts); other parameters with more than two
             dimensions are flattened.
-        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0. Each matrix
-            becomes a separate parameter (use 3 for the q, k and v of ``in_proj_weight``).
+        split: Mapping from parameter name patterns to the matrices that a weight fuses, which become separate
+            parameters: their number (3 for q, k and v), a list of their sizes, or ``{sizes, dim, interleaved}``.
         unreached: Patterns of parameters that never receive a gradient and so keep their values. If null, they are
             detected in a few trial passes.
         changing: Patterns of buffers that training updates only occasionally, so that the trial passes before the run
@@ -91,6 +94,8 @@ class ModuleWorkload(Workload):
             contains.
     """
 
+    saves_model: ClassVar[bool] = True
+
     name: str = "module"
     model: CallablePath
     loss: CallablePath | None
@@ -101,7 +106,7 @@ class ModuleWorkload(Workload):
     examples: PositiveInt | None = None
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
-    split: dict[str, PositiveInt] = Field(default_factory=dict)
+    split: dict[str, SplitSetting] = Field(default_factory=dict)
     unreached: tuple[str, ...] | None = None
     changing: tuple[str, ...] = ()
     joins: bool = False
@@ -155,6 +160,8 @@ class ModuleTask(Task):
 
     Args:
         validation_data: A separate validation dataset, or None to use the held-out part of ``data``.
+        to_arguments: Converts a batch to the form that the module and the loss take, or None if it has that form.
+        save_tokenizer: Writes the model's tokenizer to a folder, or None if there is no tokenizer.
     """
 
     skips = True
@@ -166,7 +173,11 @@ class ModuleTask(Task):
         data: BatchSource,
         validation_data: BatchSource | None,
         seed: int,
+        *,
+        to_arguments: Callable[[Any], Any] | None = None,
+        save_tokenizer: Callable[[Path], None] | None = None,
     ) -> None:
+        self._save_tokenizer = save_tokenizer
         self._dtype = next(module.parameters()).dtype
         self.samples_per_step = settings.batch
         self.examples = None if settings.repeat else data.examples
@@ -175,7 +186,7 @@ class ModuleTask(Task):
         self.joins = settings.joins
         self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
         self._layout = ParamLayout(module, settings.split)
-        self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target)
+        self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
         self._device = next(module.parameters()).device
         if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
@@ -243,6 +254,16 @@ class ModuleTask(Task):
     def constants(self) -> dict[str, Tensor]:
         # DDP cannot broadcast sparse buffers, so real training setups exclude them.
         return {name: x for name, x in self._constants.items() if x.layout == torch.strided}
+
+    def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
+        params = {name: values[name] for name in self._initial}
+        self._values.load(params, {name: x for name, x in values.items() if name in self._changing})
+        return dict(self._module.state_dict())
+
+    def save_config(self, folder: Path) -> None:
+        hugging_face.save_config(self._module, folder)
+        if self._save_tokenizer is not None:
+            self._save_tokenizer(folder)
 
     def batch(self, slot: int, step: int) -> Any:
         return self._data.batch(slot, step)

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 import torch
@@ -209,6 +210,17 @@ class Task(LegacyTask, ABC):
         """Return the validation loss of a batch as a scalar."""
         return self.loss(params, batch)
 
+    def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
+        """Return a trained model under its own names and shapes, as ``nn.Module.state_dict`` does.
+
+        Args:
+            values: All parameters in the form of :meth:`initial`, and the :meth:`buffers`.
+        """
+        return values
+
+    def save_config(self, folder: Path) -> None:
+        """Write the files other than weights that are needed to load the model, such as a tokenizer, to ``folder``."""
+
 
 class Size(NamedTuple):
     """Model size estimated from the settings before the model is built. Unknown values are 0.
@@ -236,6 +248,8 @@ class Workload(Settings, ABC):
     name: str
     #: Unit of the loss, for axis labels.
     loss_unit: ClassVar[str] = "loss"
+    #: Whether runs save the final model unless ``checkpoint.save_model`` is set.
+    saves_model: ClassVar[bool] = False
 
     def size(self) -> Size:
         """Estimate the model's size, so that an oversized model can be rejected before it is built."""

@@ -19,10 +19,19 @@ class LossCaller:
 
     A tuple batch ``(input, ..., target)`` is evaluated as ``loss(module(input, ...), target)``, and a dict batch as
     ``loss(module(**rest), batch[target])``. Without a loss function, the module receives the whole batch as positional
-    or keyword arguments and must return the loss.
+    or keyword arguments and must return the loss. ``to_arguments``, if given, first converts each batch to one of these
+    forms.
     """
 
-    def __init__(self, module: nn.Module, model: str, loss: str | None, target: str | None) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        model: str,
+        loss: str | None,
+        target: str | None,
+        to_arguments: Callable[[Any], Any] | None = None,
+    ) -> None:
+        self._to_arguments = to_arguments
         self._module, self._model, self._path, self._target = module, model, loss, target
         self._loss = None if loss is None else _resolve_loss(loss)
 
@@ -40,6 +49,8 @@ class LossCaller:
         Raises:
             InputError: If the batch has no target or the loss is not a scalar.
         """
+        if self._to_arguments is not None:
+            batch = self._to_arguments(batch)
         if self._loss is None:
             if isinstance(batch, Mapping):
                 return self._extract_loss(called(**batch))

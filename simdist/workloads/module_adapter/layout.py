@@ -7,10 +7,10 @@ from fnmatch import fnmatchcase
 from math import prod
 from typing import Literal
 
-import torch
 from torch import Tensor, nn
 
 from simdist.errors import InputError, suggest
+from simdist.workloads.module_adapter.fused_weights import SplitSetting, resolve_fusion
 from simdist.workloads.module_adapter.param_roles import InferredRole
 from simdist.workloads.workload import ParamSpec, Role
 
@@ -36,44 +36,39 @@ class ParamLayout:
     Tied parameters are stored once. Fused parameters can be split into several stored tensors.
 
     Args:
-        split: Maps name patterns to the number of equal parts into which to split dimension 0.
+        split: Maps name patterns to the matrices that the matching parameters fuse. Later entries take precedence.
 
     Attributes:
         module_params: The module's parameters by name. Tied parameters appear once, under their first name.
         parts: Maps each module parameter name to the names of its stored tensors.
 
     Raises:
-        InputError: If a pattern matches nothing or a parameter cannot be split evenly.
+        InputError: If a pattern matches nothing or a parameter cannot be split as requested.
     """
 
-    def __init__(self, module: nn.Module, split: Mapping[str, int] | None = None) -> None:
+    def __init__(self, module: nn.Module, split: Mapping[str, SplitSetting] | None = None) -> None:
         self.module_params: dict[str, Tensor] = dict(module.named_parameters())
-        counts = dict.fromkeys(self.module_params, 1)
-        for pattern, count in (split or {}).items():
-            for name in match_names(pattern, self.module_params, "split"):
-                rows = self.module_params[name].shape[0] if self.module_params[name].ndim else 0
-                if self.module_params[name].ndim < 2 or rows % count:
-                    raise InputError(
-                        f"workload.split: got {count} for {name!r} of shape {tuple(self.module_params[name].shape)}; "
-                        "expected a "
-                        "divisor of its first dimension, and a parameter with at least two dimensions"
-                    )
-                counts[name] = count
-        self.parts = {
-            name: [name] if count == 1 else [f"{name}.{i}" for i in range(count)] for name, count in counts.items()
+        fusions = {
+            name: resolve_fusion(module, name, setting)
+            for pattern, setting in (split or {}).items()
+            for name in match_names(pattern, self.module_params, "split")
+        }
+        self._fusions = {name: fusion for name, fusion in fusions.items() if len(fusion.sizes) > 1}
+        self.parts = {name: [name] for name in self.module_params} | {
+            name: [f"{name}.{i}" for i in range(len(fusion.sizes))] for name, fusion in self._fusions.items()
         }
 
     def values(self) -> dict[str, Tensor]:
-        """Return detached views of the module's parameters by name, with fused ones split and no kernel flattened."""
+        """Return the module's parameters by name, detached, with fused ones split and no kernel flattened."""
         return {
-            part: piece.detach()
-            for name, parts in self.parts.items()
-            for part, piece in zip(
-                parts,
-                self.module_params[name].chunk(len(parts)) if len(parts) > 1 else [self.module_params[name]],
-                strict=True,
-            )
+            part: piece
+            for name, x in self.module_params.items()
+            for part, piece in self.split(name, x.detach()).items()
         }
+
+    def split(self, name: str, x: Tensor) -> dict[str, Tensor]:
+        """Return the parts of ``x``, the value or the gradient of the module parameter ``name``, by their names."""
+        return dict(zip(self.parts[name], self._fusions[name].split(x) if name in self._fusions else [x], strict=True))
 
     def is_trainable(self, part: str) -> bool:
         """Return whether ``part``, the name of a parameter or of a slice of a fused one, requires grad."""
@@ -87,9 +82,11 @@ class ParamLayout:
         """Undo the splitting and flattening of parameters, skipping those for which a slice is missing."""
         params = {}
         for name, parts in self.parts.items():
-            if all(part in held for part in parts):
-                x = held[name] if len(parts) == 1 else torch.cat([held[part] for part in parts])
-                params[name] = x.reshape(self.module_params[name].shape)
+            shape = self.module_params[name].shape
+            if name in held:
+                params[name] = held[name].reshape(shape)
+            elif all(part in held for part in parts):
+                params[name] = self._fusions[name].join([held[part] for part in parts], shape)
         return params
 
 

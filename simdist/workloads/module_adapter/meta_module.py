@@ -13,13 +13,13 @@ from torch.utils._pytree import tree_leaves
 
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
-from simdist.settings import PositiveInt
 from simdist.workloads.activation_memory import dummy_loss
 from simdist.workloads.callables import CallablePath, call_user_function
 from simdist.workloads.flops import as_written
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fsdp_units import measure_units
+from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
@@ -41,7 +41,7 @@ class ModuleShapes(Workload):
         units: Patterns of the submodules that become FSDP units, as in :class:`simdist.workloads.ModuleWorkload`.
         roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
             inferred ones.
-        split: Mapping from parameter name patterns to the number of matrices fused along dimension 0.
+        split: Mapping from parameter name patterns to the matrices that a weight fuses: their number or sizes.
     """
 
     name: str = "module_shapes"
@@ -49,7 +49,7 @@ class ModuleShapes(Workload):
     inputs: CallablePath | None = None
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
-    split: dict[str, PositiveInt] = Field(default_factory=dict)
+    split: dict[str, SplitSetting] = Field(default_factory=dict)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleShapesTask:
         if device.type != "meta":

@@ -66,11 +66,9 @@ class ModuleStateLoader:
     def pop_gradients(self, params: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the gradients that exist, in the shapes of ``params``, and clear them from the module."""
         grads = {}
-        for name, parts in self.layout.parts.items():
-            param = self.layout.module_params[name]
+        for name, param in self.layout.module_params.items():
             if param.grad is not None:
-                pieces = param.grad.chunk(len(parts)) if len(parts) > 1 else [param.grad]
-                for part, grad in zip(parts, pieces, strict=True):
+                for part, grad in self.layout.split(name, param.grad).items():
                     grads[part] = grad.reshape(params[part].shape) if grad.layout == torch.strided else grad
                 param.grad = None
         return grads

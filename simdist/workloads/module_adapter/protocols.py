@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 
 
@@ -31,7 +32,7 @@ class ModuleSettings(Protocol):
     @property
     def roles(self) -> Mapping[str, RoleSetting]: ...
     @property
-    def split(self) -> Mapping[str, int]: ...
+    def split(self) -> Mapping[str, SplitSetting]: ...
     @property
     def unreached(self) -> tuple[str, ...] | None: ...
     @property
