@@ -104,7 +104,7 @@ def move_cpu_checkpoint(plain: Any, device: torch.device) -> Any:
             return type(value)(map(move, value))
         return value.to(device) if isinstance(value, torch.Tensor) else value
 
-    return plain if find_device(plain) == device else move(plain)
+    return move(plain) if device != CPU and find_device(plain) == CPU else plain
 
 
 def select_saved_states(
