@@ -1,0 +1,97 @@
+"""The scenarios of the device tests, as changes to BASE. They come from the registries, so they include new methods."""
+
+from itertools import zip_longest
+
+from simdist.aggregation.aggregation import compressions
+from simdist.aggregation.attacks import attacks
+from simdist.codecs.codec import codecs
+from simdist.optimizers.base import optimizers
+from simdist.schedules import schedules
+
+#: Runs are resumed from the checkpoint of this step, by which every method has state.
+SAVED_STEP = 2
+
+BASE = {
+    "steps": SAVED_STEP + 1,
+    "workload": {"name": "teacher", "matrices": 1},
+    "mesh": {"replicas": 2, "shards": 2},
+    "optimizer": {"name": "sgd", "lr": 0.01, "momentum": 0.9},
+    "diagnostics": {"every": SAVED_STEP + 1},
+    "checkpoint": {"every": SAVED_STEP},
+}
+REPLICAS = {"mesh": {"replicas": 4}}
+
+#: Settings that a method requires, or without which so small a run would not reach its main path.
+_SETTINGS = {
+    "a_little": {"z": 1},
+    "adadion_v3": {"rank": 4, "rank_min": 2},
+    "diloco": {"every": 1},
+    "dion": {"rank": 4},
+    "ef21_muon": {"rank": 4},
+    "muon_bp": {"period": 2},
+    "onebit_adam": {"warmup_steps": 1},
+    "orth_dion": {"rank": 4},
+    "powersgd": {"rank": 1},
+}
+
+
+def _configure(name, **settings):
+    return {"name": name, **settings, **_SETTINGS.get(name, {})}
+
+
+def _schedule_case(name):
+    case = {"schedule": _configure(name)}
+    if schedules.get(name).uniform:
+        return case
+    # With a slow worker, the checkpoint has messages in flight and workers in the middle of a step.
+    return {**case, **REPLICAS, "steps": 8, "compute": {"device": "cpu-core", "speeds": {1: 0.3}}}
+
+
+def _list_built_in(registry):
+    """Return the names of simdist's own methods, without those that other test modules have registered."""
+    return sorted(name for name, cls in registry.items() if cls.__module__.startswith("simdist."))
+
+
+OPTIMIZERS = {f"optimizer {name}": {"optimizer": _configure(name, lr=0.01)} for name in _list_built_in(optimizers)}
+CODECS = {f"codec {name}": {"wire": {"grads": name}} for name in _list_built_in(codecs)}
+SCHEDULES = {f"schedule {name}": _schedule_case(name) for name in _list_built_in(schedules)}
+
+#: The state of these has no template in a new run, and mixes device tensors with a step counter on the host.
+TORCH_OPTIMIZERS = {
+    "optimizer torch.optim:AdamW": {"optimizer": {"name": "torch.optim:AdamW", "lr": 0.01}},
+    "outer optimizer torch.optim:SGD": {
+        "schedule": _configure("diloco", outer={"name": "torch.optim:SGD", "lr": 0.7, "momentum": 0.9})
+    },
+}
+
+METHODS = {
+    **OPTIMIZERS,
+    **TORCH_OPTIMIZERS,
+    **CODECS,
+    **SCHEDULES,
+    **{
+        f"compression {name}": {"compression": {"replicas": _configure(name)}, **REPLICAS}
+        for name in _list_built_in(compressions)
+    },
+    **{f"attack {name}": {"attack": _configure(name), **REPLICAS} for name in _list_built_in(attacks)},
+    "accumulation, clipping and averaging": {
+        "accumulate": 2,
+        "clip_grad_norm": 0.1,
+        "evaluation": {"every": 1, "ema": 0.9},
+    },
+    "mixed precision": {"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}},
+}
+
+#: Starting actors costs more than training, so each run on Ray covers both an optimizer and a codec.
+RAY_METHODS = {
+    **{
+        ", ".join(filter(None, names)): {**OPTIMIZERS.get(names[0], {}), **CODECS.get(names[1], {})}
+        for names in zip_longest(OPTIMIZERS, CODECS)
+    },
+    **SCHEDULES,
+}
+
+
+def is_uniform(changes):
+    """Return whether a case's workers run in lockstep, as stacking them requires."""
+    return schedules.get(changes.get("schedule", {}).get("name", "every_step")).uniform

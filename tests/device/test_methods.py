@@ -1,0 +1,54 @@
+"""Every method trains on the device as it does on the CPU, and resumes bitwise, in one process."""
+
+from functools import cache
+
+import pytest
+
+from tests.device.cases import METHODS, SCHEDULES, TORCH_OPTIMIZERS, is_uniform
+from tests.device.training import resume, train
+from tests.pages.blocks import blocks_of
+
+pytestmark = pytest.mark.slow
+
+CASES = [
+    (name, engine)
+    for name, changes in METHODS.items()
+    for engine in ("inline", "stacked")
+    if engine == "inline" or is_uniform(changes)
+]
+STATEFUL = ["optimizer orth_dion", *TORCH_OPTIMIZERS, *(name for name in SCHEDULES if not is_uniform(METHODS[name]))]
+
+
+@pytest.fixture(scope="module")
+def on_cpu(on_device):
+    """A function that returns the outcome of a method on the CPU."""
+    return cache(lambda name: on_device(train, METHODS[name], device="cpu"))
+
+
+@pytest.mark.parametrize(("name", "engine"), CASES)
+def test_a_method_trains_and_resumes(on_device, on_cpu, tmp_path, name, engine):
+    whole = on_device(train, METHODS[name], tmp_path / "run", name=engine)
+    whole.assert_close(on_cpu(name))
+    assert on_device(resume, tmp_path / "run") == whole
+
+
+@pytest.mark.parametrize("name", STATEFUL)
+@pytest.mark.parametrize(("before", "after"), [("cpu", "cuda"), ("cuda", "cpu")])
+def test_a_run_resumes_on_another_device(on_device, tmp_path, name, before, after):
+    whole = on_device(train, METHODS[name], tmp_path / "run", device=before)
+    on_device(resume, tmp_path / "run", {"engine.device": after}).assert_close(whole)
+
+
+@pytest.mark.parametrize("name", ["optimizer orth_dion", "optimizer torch.optim:AdamW"])
+def test_a_run_resumes_on_another_mesh(on_device, tmp_path, name):
+    whole = on_device(train, METHODS[name], tmp_path / "run")
+    resumed = on_device(resume, tmp_path / "run", {"mesh.replicas": 1, "mesh.shards": 4})
+    assert resumed.weights == pytest.approx(whole.weights, abs=1e-4)
+
+
+@pytest.mark.parametrize("engine", ["inline", "stacked"])
+def test_the_codec_of_the_guide_draws_as_on_the_cpu(on_device, tmp_path, engine):
+    [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(Codec)" in block.text]
+    (tmp_path / "guide.py").write_text(block.text)
+    changes = {"wire": {"grads": f"{tmp_path / 'guide.py'}:Unbiased"}}
+    on_device(train, changes, name=engine).assert_close(on_device(train, changes, device="cpu"))
