@@ -21,6 +21,7 @@ from torch import Tensor
 
 from simdist.codecs import Payload, payload_bytes
 from simdist.communication.descriptors import CollectiveOp
+from simdist.engines.block_memory import RunningSum
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import format_request
 from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees, pairwise_sum, select_chunk
@@ -115,21 +116,28 @@ class BlockAllReduce(BlockCollective):
     def prepare(self) -> None:
         self.partial: list[dict[Subtree, Tensor]] = []
         for group_index, group in enumerate(self.groups):
-            values = []
-            for rank in group.local:
-                value, sent = self.coder.contribution(self.tensor(group_index, rank), GroupRanks([rank]))
-                self.record_descriptors(sent)
-                values.append(value)
-            start = group.local[0]
-            nodes = covering_subtrees(0, group.size, start, group.local[-1] + 1)
-            partial = {(a, b): pairwise_sum(values[a - start : b - start]) for a, b in nodes}
+            nodes = covering_subtrees(0, group.size, group.local[0], group.local[-1] + 1)
+            partial = self._sum_subtrees(group_index, group.local, nodes)
             self.partial.append(partial)
             for block, remote_ranks in group.others.items():
                 self.outgoing[block] += [self.portion(partial[node], remote_ranks, group.size) for node in nodes]
-                spec = TensorSpec.of(self.portion(values[0], group.local, group.size))
+                spec = TensorSpec.of(self.portion(partial[nodes[0]], group.local, group.size))
                 self.incoming[block] += [spec] * len(
                     covering_subtrees(0, group.size, remote_ranks[0], remote_ranks[-1] + 1)
                 )
+
+    def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
+        """Return the sum of the encoded inputs over each of ``nodes``, which together cover the local ``ranks``."""
+        running = self.requests[self.local_position(group_index, ranks[0])].tensor
+        if isinstance(running, RunningSum):
+            self.record_descriptors(running.sent)
+            return {node: running.subtrees.pop(node) for node in nodes}
+        values = []
+        for rank in ranks:
+            value, sent = self.coder.contribution(self.tensor(group_index, rank), GroupRanks([rank]))
+            self.record_descriptors(sent)
+            values.append(value)
+        return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
     def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
         """Return the part of a partial sum that the ranks ``wanted`` need. An all-reduce needs all of it."""

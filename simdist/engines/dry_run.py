@@ -53,6 +53,9 @@ class MetaGradients:
     def buffers(self) -> Params:
         return self._buffers
 
+    def release(self) -> None:
+        """Do nothing, since meta tensors have no storage."""
+
 
 class MetaOps(SingleWorkerOps):
     """Local operations on meta tensors for the worker ``index``."""

@@ -128,8 +128,9 @@ class LocalEngine(Engine):
         cls, program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int, hold: PacingCallback | None = None
     ) -> LocalEngine:
         """Create the reference engine, which runs one coroutine per worker."""
-        workers = [inline_worker(mesh, index, seed) for index in range(mesh.workers)]
-        return cls(program, workers, BlockResolver(mesh, wiring, SingleBlockExchange(mesh.workers)), hold)
+        resolver = BlockResolver(mesh, wiring, SingleBlockExchange(mesh.workers))
+        workers = [inline_worker(mesh, index, seed, resolver.memory) for index in range(mesh.workers)]
+        return cls(program, workers, resolver, hold)
 
     @classmethod
     def stacked(

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, TypeVar
 
 from torch import Tensor
 
+from simdist.engines.block_memory import BlockMemory
 from simdist.engines.collective_ops import select_chunk
 from simdist.engines.forward_backward import BackwardResult, compute_gradients, evaluate_batches
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Objective, Params, ValidationFn
+from simdist.program.requests import Reduce, ReduceScatter
 from simdist.program.worker import PackFn, UsageHint, WorkerOps
+
+T = TypeVar("T")
 
 
 class EagerGradients:
@@ -28,6 +32,9 @@ class EagerGradients:
 
     def buffers(self) -> Params:
         return self._found.buffers
+
+    def release(self) -> None:
+        self._found.gradients.clear()
 
 
 class SingleWorkerOps(WorkerOps):
@@ -48,11 +55,24 @@ class SingleWorkerOps(WorkerOps):
 
 
 class InlineOps(SingleWorkerOps):
-    """Gradient computation and evaluation for one worker that runs as its own coroutine."""
+    """Gradient computation and evaluation for one worker that runs as its own coroutine.
 
-    def __init__(self, index: int, count: int) -> None:
+    Args:
+        memory: Values shared with the other workers of this process, or None if they do not run in lockstep.
+    """
+
+    def __init__(self, index: int, count: int, memory: BlockMemory | None = None) -> None:
         self.index = index
         self.count = count
+        self._memory = memory
+
+    def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
+        return function(x) if self._memory is None else self._memory.apply_once(function, x)
+
+    def start_reduction(self, x: Any, use: UsageHint, key: Hashable) -> Any:
+        if self._memory is None or not isinstance(use, (Reduce, ReduceScatter)):
+            return x
+        return self._memory.add_summand(x, use, key, self.index)
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self.index)
@@ -67,7 +87,7 @@ class InlineOps(SingleWorkerOps):
         return InlineOps(0, 1)
 
 
-def inline_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
+def inline_worker(mesh: MeshShape, index: int, seed: int, memory: BlockMemory | None = None) -> Worker:
     """Create the :class:`Worker` handle for worker ``index``."""
 
     def axis(name: str) -> Axis:
@@ -75,4 +95,4 @@ def inline_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
         return Axis(name, size, rank, lambda x, dim: select_chunk(x, dim, rank, size))
 
     axes = Mesh(axis("replicas"), axis("shards"), axis("workers"))
-    return Worker(index, mesh.workers, axes, seed, InlineOps(index, mesh.workers))
+    return Worker(index, mesh.workers, axes, seed, InlineOps(index, mesh.workers, memory))

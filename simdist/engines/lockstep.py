@@ -18,6 +18,7 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
+from simdist.engines.block_memory import BlockMemory
 from simdist.engines.checkpoint_state import SavedBlock, StateForm, select_saved_states
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local, format_request
 from simdist.engines.ipc.base import Exchange
@@ -79,8 +80,10 @@ class BlockResolver(Resolver):
         self.wiring = wiring
         self.local = exchange.blocks[exchange.me]
         self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
+        self.memory = BlockMemory(mesh, lambda request: self.wiring.coder(request, self.step))
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
+        self.memory.clear()
         items: list[BlockCollective | None] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for requests in self._align_requests(waves):
@@ -97,6 +100,7 @@ class BlockResolver(Resolver):
         return [tuple(column[i] for column in columns) for i in range(len(waves))], group_by_phase(ops)
 
     def finish(self) -> None:
+        self.memory.clear()
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
     def _align_requests(self, waves: Sequence[Wave]) -> list[Any]:

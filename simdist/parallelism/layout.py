@@ -10,6 +10,7 @@ gathered like the others but have no gradients.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import torch
@@ -161,6 +162,9 @@ class Layout(LegacyLayout):
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
         flat = torch.cat([local[p.name].flatten(-len(p.shape)) for p in group], -1)
         whole = await worker.mesh.shards.all_gather(flat, -1, wire=group[0].wire)
+        return worker.ops.apply_shared(partial(self._unpack, group), whole)
+
+    def _unpack(self, group: tuple[Piece, ...], whole: Tensor) -> Values:
         chunks = whole.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in group], -1)
         return {p.name: p.whole(x) for p, x in zip(group, chunks, strict=True)}
 

@@ -120,6 +120,7 @@ class Replica:
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
                     gradients = worker.ops.gradients(job.objective(step, micros), full, {**buffers, **mutable_params})
                     packed = self.packed(gradients, worker)
+                    gradients.release()
                     losses.append(gradients.loss())
                 del full
                 last = micro == micros[-1]
@@ -128,6 +129,7 @@ class Replica:
                 )
                 memories = {**memories, **new_memories}
                 reduced = {name: reduced[name] + x if name in reduced else x for name, x in gradient_shards.items()}
+                del gradient_shards
             assert gradients is not None
             if buffers or self.bounded:
                 after = gradients.buffers()
@@ -146,6 +148,8 @@ class Replica:
         mesh = worker.mesh.measuring()
         loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
         mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in losses]
+        # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
+        del gradients, losses
         reached: Values = {}
         if job.told:
             reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))
@@ -193,15 +197,14 @@ class Replica:
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
-        """Pack the gradients into their flat reduction buffers, which may be deferred."""
+        """Pack the gradients into their flat reduction buffers, as deferred values for :meth:`backward`."""
         buffers = {}
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             for buffer in unit.buffers:
                 use = self.reduction.use_of(buffer, on_wire)
-                buffers[buffer] = gradients.packed(
-                    partial(self.layout.pack, buffer, dtype=self.job.precision.reduce), use
-                )
+                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce)
+                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, buffer[0].name)
         return buffers
 
     async def backward(

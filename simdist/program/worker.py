@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias, TypeVar
 
 from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass
 from simdist.errors import ProgramError
@@ -20,6 +20,7 @@ if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to
 
     from simdist.program.objective import Objective, Params, ValidationFn
 
+T = TypeVar("T")
 PackFn: TypeAlias = "Callable[[Params], Tensor]"
 #: Hint for how a value will be consumed: by this reduction (with its tensor omitted), by each worker individually
 #: (``"own"``), or unknown (None).
@@ -46,6 +47,9 @@ class Gradients(Protocol):
 
     def buffers(self) -> Params:
         """Return this worker's updated model buffers. Must be called after all calls to :meth:`packed`."""
+
+    def release(self) -> None:
+        """Allow the engine to free the unpacked gradients. :meth:`packed` must not be called afterwards."""
 
 
 class WorkerOps(ABC):
@@ -102,6 +106,23 @@ class WorkerOps(ABC):
                 one.
         """
         return function(*operands)
+
+    def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
+        """Return ``function(x)`` for the output ``x`` of a collective; local ranks may share one read-only result.
+
+        All workers must pass an equivalent function, and apply no other to ``x`` in this way.
+        """
+        return function(x)
+
+    def start_reduction(self, x: Any, use: UsageHint, key: Hashable) -> Any:
+        """Return a substitute for ``x`` that can only be passed to the reduction ``use``, if that is a reduction.
+
+        The engine may sum ``x`` immediately, so that it does not hold every worker's value until the request is issued.
+
+        Args:
+            key: Distinguishes the values that a worker starts to reduce at the same time.
+        """
+        return x
 
     @abstractmethod
     def realize(self, x: Any) -> Tensor:

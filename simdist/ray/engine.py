@@ -115,8 +115,8 @@ class BlockActor(Actor):
         if self.stacking.stacked:
             cohort = make_block_cohort_worker(self.mesh, indices, seed, self.stacking.chunk)
             return [cohort], StackedBlockResolver(self.mesh, wiring, self.exchange)
-        workers = [inline_worker(self.mesh, index, seed) for index in indices]
-        return workers, BlockResolver(self.mesh, wiring, self.exchange)
+        resolver = BlockResolver(self.mesh, wiring, self.exchange)
+        return [inline_worker(self.mesh, index, seed, resolver.memory) for index in indices], resolver
 
     def _join(self, doors: Sequence[PeerEndpoint], secret: bytes) -> Exchange:
         if not doors:

@@ -124,6 +124,9 @@ class DeferredGradients:
             name: torch.stack([buffers[name] for buffers in per_worker]).unflatten(0, grid) for name in per_worker[0]
         }
 
+    def release(self) -> None:
+        """Do nothing, since only packed values are stored."""
+
     def _register(self, pack: PackFn | None, use: UsageHint) -> DeferredValue:
         assert not self._started, "all values must be packed before the first one is computed"
         handle = DeferredValue(self, pack, use)

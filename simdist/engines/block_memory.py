@@ -1,0 +1,87 @@
+"""Values that the inline workers of one process share, so that memory does not grow with their number.
+
+Every worker gathers the full parameters and computes full gradients. Kept separately, these take two model copies per
+worker. Instead, workers share one copy of the gathered parameters, and each adds its gradients to a running sum before
+the next worker starts. Neither changes any bit of the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.collective_ops import Subtree, split_subtree
+from simdist.engines.payload_encoding import GroupRanks, RequestCodec
+from simdist.program import MeshShape
+from simdist.program.requests import Reduce, ReduceScatter
+
+T = TypeVar("T")
+
+
+@dataclass(eq=False)
+class RunningSum:
+    """The sum of the local ranks' inputs to one reduction. It stands for each of those inputs in the request.
+
+    Attributes:
+        shape: Shape of one rank's input.
+        dtype: Dtype of one rank's input.
+        sent: Size of one rank's encoded input.
+        subtrees: Sums over the largest complete subtrees of the pairwise summation tree; at most two per tree level.
+    """
+
+    shape: torch.Size
+    dtype: torch.dtype
+    sent: PayloadSize
+    subtrees: dict[Subtree, Tensor]
+
+    def add(self, value: Tensor, rank: int, group_size: int) -> None:
+        """Add the summand of ``rank``. Ranks must be added in ascending order."""
+        path = [(0, group_size)]
+        while path[-1] != (rank, rank + 1):
+            low, high = path[-1]
+            middle = split_subtree(low, high)
+            path.append((low, middle) if rank < middle else (middle, high))
+        node = path.pop()
+        while path and (left := (path[-1][0], node[0])) in self.subtrees:
+            value = self.subtrees.pop(left) + value
+            node = path.pop()
+        self.subtrees[node] = value
+
+
+class BlockMemory:
+    """The shared values of one process's workers, valid until they issue their next requests.
+
+    Args:
+        coder_for: Returns the codec of a request in the current step.
+    """
+
+    def __init__(self, mesh: MeshShape, coder_for: Callable[[Any], RequestCodec]) -> None:
+        self._mesh, self._coder_for = mesh, coder_for
+        self._sums: dict[Hashable, RunningSum] = {}
+        self._results: dict[int, tuple[Tensor, Any]] = {}
+
+    def clear(self) -> None:
+        """Drop all references, so that values live only as long as the workers use them."""
+        self._sums.clear()
+        self._results.clear()
+
+    def apply_once(self, function: Callable[[Tensor], T], x: Tensor) -> T:
+        """Return ``function(x)``, reusing the result of an earlier worker that passed the same tensor."""
+        if id(x) not in self._results:
+            self._results[id(x)] = x, function(x)  # Holding x prevents the reuse of its ID.
+        result: T = self._results[id(x)][1]
+        return result
+
+    def add_summand(self, x: Tensor, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> RunningSum:
+        """Encode a worker's input to the reduction ``request`` and add it to its group's running sum for ``key``."""
+        group = self._mesh.group(request.axis.name, worker)
+        rank = group.index(worker)
+        value, sent = self._coder_for(request).contribution(x.contiguous(), GroupRanks([rank]))
+        total = self._sums.setdefault((key, group), RunningSum(x.shape, x.dtype, sent, {}))
+        total.add(value, rank, len(group))
+        return total
