@@ -8,7 +8,7 @@ penalties in the loss, parameter hooks, lists of tied weights and custom functio
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -85,7 +85,10 @@ class ModuleStateLoader:
 
     def modified_params(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Iterator[str]:
         """Yield the names of the parameters modified since :meth:`load`, ignoring those listed in ``buffers``."""
-        for name, value in self.layout.to_module_params({k: x for k, x in params.items() if k not in buffers}).items():
+        loaded = self.layout.to_module_params({k: x for k, x in params.items() if k not in buffers})
+        if _match_on_accelerator([(self.layout.module_params[name], value) for name, value in loaded.items()]):
+            return
+        for name, value in loaded.items():
             param = self.layout.module_params[name]
             if param._version != self._versions[name] if param.is_meta else not bitwise_equal(param, value):
                 yield name
@@ -101,6 +104,18 @@ class ModuleStateLoader:
 def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     overridden = buffers.keys() & params.keys()
     return {**params, **{name: buffers[name] for name in overridden}} if overridden else params
+
+
+def _match_on_accelerator(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
+    """Return whether all pairs are dense, on an accelerator and bitwise equal.
+
+    This synchronizes with the device once, whereas ``torch.equal`` does so for every pair.
+    """
+    comparable = (
+        not (a.is_cpu or a.is_meta) and (a.shape, a.dtype, a.layout) == (b.shape, b.dtype, torch.strided)
+        for a, b in pairs
+    )
+    return bool(pairs) and all(comparable) and bool(torch.stack([(_bits(a) == _bits(b)).all() for a, b in pairs]).all())
 
 
 def bitwise_equal(one: Tensor, other: Tensor) -> bool:
