@@ -16,6 +16,7 @@ from torch import Tensor
 
 from simdist.aggregation.context import ReductionContext
 from simdist.errors import InputError
+from simdist.program.state_layout import StateLayout
 from simdist.registry import Registry
 from simdist.settings import Settings
 
@@ -34,6 +35,8 @@ class Aggregation(Settings, ABC):
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas", "shards")
     #: Whether the method needs all gradients at once, after the backward pass. Supported on ``replicas`` only.
     whole: ClassVar[bool] = False
+    #: State fields with the gradient's elements that differ between ranks, and whose mean another mesh must preserve.
+    residuals: ClassVar[tuple[str, ...]] = ()
 
     def check(self, axis: str) -> None:
         """Raise InputError if the method does not support this mesh axis."""
@@ -88,6 +91,16 @@ class Aggregation(Settings, ABC):
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         """Return the per-worker state (e.g. residuals) for drift diagnostics, by name, each ``[..., numel]``."""
         return {}
+
+    def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
+        """Return how fields of the state are distributed over the workers (:mod:`simdist.program.state_layout`).
+
+        An unlisted field counts as ``rows`` if it is as large as the worker's shard, and as ``shared`` otherwise.
+
+        Args:
+            scatter: whether the method reduces over ``shards``, so that each worker has a gradient for all rows.
+        """
+        return dict.fromkeys(self.residuals, "mean_whole" if scatter else "mean_rows")
 
 
 compressions: Registry[type[Aggregation]] = Registry("gradient compression")

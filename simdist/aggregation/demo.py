@@ -55,6 +55,7 @@ class DeMo(Compression):
     values: Literal["fp32", "bf16", "fp16", "fp64"] = "fp32"
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
+    residuals: ClassVar[tuple[str, ...]] = ("delta",)
 
     def init(self, link: ReductionContext, x: Tensor) -> DeMoState:
         return DeMoState(x.clone())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from torch import Tensor
 from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import as_it_is, exact_mean
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFraction
 
 
@@ -52,6 +53,8 @@ class EF21(Compression):
     eta: PositiveFraction = 1.0
     start: Literal["zero", "dense"] = "zero"
 
+    residuals: ClassVar[tuple[str, ...]] = ("own", "momentum")
+
     def init(self, link: ReductionContext, x: Tensor) -> EF21State:
         flat = link.flat(x)
         # The mean is identical on all replicas, so a cohort stores only one copy.
@@ -85,6 +88,9 @@ class EF21(Compression):
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.eta < 1 else ()
+
+    def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
+        return super().describe_state(scatter) | {"mean": "mean_rows"}
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"estimate": state.own.flatten(-1 - link.scatter)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from torch import Tensor
 
@@ -11,6 +11,7 @@ from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionCon
 from simdist.codecs import Codec
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
 from simdist.exchange import average, cut, dealt, exact_mean, gathered, summed, two_shot
+from simdist.program.state_layout import StateLayout
 from simdist.settings import Fraction
 
 
@@ -59,6 +60,8 @@ class ErrorFeedback(Compression):
     momentum: Fraction = 0.0
     way_back: Literal["compressed", "exact"] = "compressed"
 
+    residuals: ClassVar[tuple[str, ...]] = ("error", "momentum")
+
     def init(self, link: ReductionContext, x: Tensor) -> ErrorFeedbackState:
         flat, codec = link.flat(x), get_cached_codec(self.codec)
         # Clone, because a view would keep the whole zero gradient alive.
@@ -104,6 +107,9 @@ class ErrorFeedback(Compression):
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.momentum else ()
+
+    def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
+        return super().describe_state(scatter) | {"sum_error": "slices"}
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"error": state.error.flatten(-1 - link.scatter)}

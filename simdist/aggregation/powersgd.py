@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,6 +14,7 @@ from simdist.linalg.costs import householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
+from simdist.program.state_layout import StateLayout
 from simdist.settings import NonNegativeInt, PositiveFloat, PositiveInt
 
 
@@ -68,6 +69,8 @@ class PowerSGD(Compression):
     alternate: bool = False
     error_feedback: bool = True
     warm_start: bool = True
+
+    residuals: ClassVar[tuple[str, ...]] = ("error",)
 
     def takes(self, shape: tuple[int, ...]) -> bool:
         if len(shape) < 2:
@@ -145,6 +148,9 @@ class PowerSGD(Compression):
         else:
             left = orthonormalize(await axis.mean(target @ _rescale(previous), part="P", wire="factors"))
         return left, await axis.mean(target.mT @ left, part="Q", wire="factors")
+
+    def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
+        return super().describe_state(scatter) | {"left": "mean_whole" if scatter else "rows", "right": "warm_start"}
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
         return {"error": state.error.flatten(-2)} if self.error_feedback else {}

@@ -54,6 +54,7 @@ class SparseLoCo(Compression):
     merge: Literal["senders", "all"] = "senders"
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
+    residuals: ClassVar[tuple[str, ...]] = ("error",)
 
     def init(self, link: ReductionContext, x: Tensor) -> SparseLoCoState:
         return SparseLoCoState(x.clone())

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
-from simdist.results.compare.warnings import describe_revisions
+from simdist.results.compare.warnings import describe_mesh_changes, describe_revisions
 from simdist.results.config_diff import diff_configs
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
 from simdist.results.summary_tables.sweep import build_sweep_tables
@@ -51,7 +51,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         InputError: if a folder is not a run with results.
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
-    notices = describe_revisions([first, second])
+    notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
     settings = diff_configs(first.scenario, second.scenario)
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
     numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step

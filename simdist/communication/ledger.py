@@ -78,9 +78,14 @@ class Ledger:
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
+        self._rows: list[tuple[int, LedgerEntry, float, float]] = []
+        self.change_mesh(mesh, plans)
+
+    def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
+        """Count the following steps on ``mesh`` with the algorithms ``plans``; earlier rows stay as they are."""
         self.mesh = mesh
         self._plans = plans
-        self._rows: list[tuple[int, LedgerEntry, float, float]] = []
+        self._first_row = len(self._rows)
         self._entries = lru_cache(maxsize=None)(self._step_entries)
         # Cached because a model has many tensors but few distinct sizes.
         self._sent = lru_cache(maxsize=4096)(lambda plan, *args: int(plan.total_sent(*args)))
@@ -146,10 +151,11 @@ class Ledger:
         return sum(entry.sent_bytes_total for _, entry, _, _ in self._rows)
 
     def count_transfers(self) -> list[tuple[LedgerEntry, int]]:
-        """Group the rows that send the same messages; return one entry of each group and its number of rows."""
-        rows = Counter(id(entry) for _, entry, _, _ in self._rows)
+        """Group the current mesh's rows that send the same messages; return one entry per group and its row count."""
+        entries = [entry for _, entry, _, _ in self._rows[self._first_row :]]
+        rows = Counter(map(id, entries))
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
-        for entry in {id(entry): entry for _, entry, _, _ in self._rows}.values():
+        for entry in {id(entry): entry for entry in entries}.values():
             key = entry.routing_key
             groups[key] = entry, rows[id(entry)] + (groups[key][1] if key in groups else 0)
         return list(groups.values())

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.scenario_comparison import add_recent_keys
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
+from simdist.compat.transformers_runs import pin_model
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_file, sync
 from simdist.results.io.schemas import read_yaml
@@ -55,8 +56,11 @@ def read_original_scenario(run: Path) -> dict[str, Any] | None:
 
 def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
     """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
-    saved = upgrade_stored_scenario(checkpoint.scenario)
-    return _fill_missing(saved, current) if checkpoint.format in OLD_FORMATS else add_recent_keys(saved)
+    saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
+    if checkpoint.format not in OLD_FORMATS:
+        return add_recent_keys(saved)
+    # These keys can change on resume, so their current values say nothing about the completed steps.
+    return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
 
 
 def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:

@@ -6,12 +6,13 @@ from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from simdist.linalg.costs import matmul_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.optimizers.adadion import COLNORM_SETTINGS
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.base import Decay, Rule, Stack, optimizers
+from simdist.optimizers.base import Decay, ParameterStates, Rule, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.adaptive_rank import (
     AdaptiveRankOptimizer,
@@ -27,6 +28,7 @@ from simdist.optimizers.low_rank.rank_controller import active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
 from simdist.optimizers.spectral import Scale
 from simdist.program import Worker
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat, PositiveFraction, PositiveInt
 
 
@@ -117,6 +119,32 @@ class AdaDionV3(AdaptiveRankOptimizer):
         left = x.new_zeros((*state.rank.shape, stack.shape[1] if self.align_modes else 0, state.basis.shape[-1]))
         direction = torch.zeros_like(state.basis, dtype=x.dtype)
         return AdaDionV3State(*state, direction, persistence, left, torch.zeros_like(state.rank) > 0)
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return super().describe_state() | {
+            "direction": "rows",
+            "persistence": "shared",
+            "left": "shared",
+            "known": "shared",
+        }
+
+    def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
+        converted = {}
+        for name, state in super().convert_states(states, old, new, seed).items():
+            basis = state["basis"]
+            width = basis.shape[-1]
+            history = {
+                key: pad(state[key], (0, width - state[key].shape[-1])) for key in ("direction", "persistence", "left")
+            }
+            if old.turned != new.turned:  # a new basis has no history
+                history = {
+                    "direction": state["direction"].new_zeros(basis.shape),
+                    "persistence": state["persistence"].new_zeros(width),
+                    "left": state["left"].new_zeros(new.shape[1] if self.align_modes else 0, width),
+                    "known": torch.zeros_like(state["known"]),
+                }
+            converted[name] = state | history
+        return converted
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         active = active_columns(state.rank, seen.w.shape[-1])

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.program import Worker
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat
 
 
@@ -37,6 +38,9 @@ class AdamWBase(Rule):
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> AdamWState:
         return AdamWState(torch.zeros_like(x), torch.zeros_like(x), stack.counter(x))
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return {"step": "shared"}
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker

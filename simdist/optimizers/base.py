@@ -13,7 +13,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
 
 import torch
 from pydantic import AfterValidator
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from simdist.compat.signatures import accept_old_arguments, init_stack
 from simdist.program import MeshShape, Worker
+from simdist.program.state_layout import StateLayout
 from simdist.program.state_serialization import iter_tensors
 from simdist.registry import Registry
 from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat, Settings
@@ -34,6 +35,9 @@ def _below_one(value: float) -> float:
 
 #: Decay rate of a moving average or sum, in [0, 1); 0 keeps no history.
 Decay = Annotated[Fraction, AfterValidator(_below_one)]
+
+#: Optimizer state by parameter name and field, unsharded and without the stack dimension.
+ParameterStates: TypeAlias = dict[str, dict[str, Tensor]]
 
 
 @accept_old_arguments(init_stack)
@@ -233,6 +237,38 @@ class Rule(Settings, ABC):
         The cost model assumes that each update reads and writes all of these bytes.
         """
         return float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state) if x.ndim))
+
+    # -- resuming on another mesh -------------------------------------------------------------------------------------
+
+    def orient(self, stack: Stack) -> Stack:
+        """Return ``stack`` in the orientation of the state: transposed if the optimizer steps on transposes."""
+        return stack
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        """Return how fields of the state are distributed over the workers (:mod:`simdist.program.state_layout`).
+
+        Listed fields are tensors with one entry per stacked parameter. An unlisted one counts as ``rows`` if each entry
+        has as many rows as the worker's shard, and as ``shared`` otherwise.
+        """
+        return {}
+
+    def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
+        """Adapt the unsharded states of the parameters of ``new``, which come from stacks like ``old``.
+
+        Both stacks are oriented (:meth:`orient`). The default returns ``states`` unchanged.
+        """
+        return states
+
+    def reshard_state(self, saved: Sequence[Any], old: Stack, new: Stack, x: Sequence[Tensor]) -> list[Any] | None:
+        """Return each new shard's state as plain data, or None to reshard it by :meth:`describe_state`.
+
+        Override this for a state that is equal on all replicas and whose structure changes in training.
+
+        Args:
+            saved: each old shard's state, as plain data.
+            x: each new shard's parameters.
+        """
+        return None
 
 
 class NoState(NamedTuple):

@@ -52,6 +52,7 @@ from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.padding import non_padding_mask
 from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker, together
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveInt
 
 
@@ -149,6 +150,10 @@ class EF21Muon(MuonBase):
         basis = empty if self.rank is None else sample_basis(stack, self.rank, x, worker)
         model = x.clone() if self.server else empty
         return EF21MuonState(zeros, zeros.clone(), zeros.clone(), model, basis, torch.zeros((), dtype=torch.int64))
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        # The shared estimate stays the mean of the replicas' own.
+        return {"momentum": "mean_rows", "own": "mean_rows", "basis": "warm_start"}
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker

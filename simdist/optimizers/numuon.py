@@ -39,6 +39,7 @@ from simdist.optimizers.matrix_gather import (
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
+from simdist.program.state_layout import StateLayout
 from simdist.settings import NonNegativeInt, Settings
 
 
@@ -116,6 +117,9 @@ class NuMuon(SpectralOptimizer):
         warm = self.krylov is not None and self.krylov.warm_start
         basis = self._gaussian(stack, x, worker, step=0) if warm else select_owned(self.form, x[..., :0], worker)
         return NuMuonState(torch.zeros_like(x), torch.zeros((), dtype=torch.int64), basis)
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return {"basis": "owned" if self.form == "owner" else "shared"}
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker

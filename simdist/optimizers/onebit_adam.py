@@ -36,6 +36,7 @@ from simdist.optimizers.base import Decay, MeshShape, Rule, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.program import Worker, together
 from simdist.program.replica_drift import measure_drift
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -95,6 +96,9 @@ class OneBitAdam(Rule):
         mean, square, error = (torch.zeros_like(x) for _ in range(3))
         step = torch.zeros((), dtype=torch.float64)
         return OneBitAdamState(mean, square, step, error, flat.new_zeros(*flat.shape[:-1], size))
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return {"error": "mean_rows", "sum_error": "slices"}
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker

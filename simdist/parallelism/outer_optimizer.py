@@ -35,6 +35,11 @@ class OuterLoopState(NamedTuple):
     memories: CompressionStates
 
 
+def build_outer_layout(job: Job) -> Layout:
+    """Return the parameter layout of the outer optimizer ``job.rule``."""
+    return Layout(job.task.units, job.rule, job.mesh)
+
+
 class Outer:
     """An outer optimizer over independently training replicas. The schedule decides when it steps.
 
@@ -45,7 +50,7 @@ class Outer:
 
     def __init__(self, job: Job, replica: Replica) -> None:
         self.replica = replica
-        self.layout = Layout(job.task.units, job.rule, job.mesh)
+        self.layout = build_outer_layout(job)
         rates = {name: a.rule.lr for a in self.layout.assignments for name in a.parameters}
         self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
 

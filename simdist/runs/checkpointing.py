@@ -14,6 +14,8 @@ from simdist.errors import InputError, ProgramError, RunError, format_command
 from simdist.registry import hash_loaded_files
 from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.checkpoints import Checkpoint, CheckpointManager, RunHistory
+from simdist.runs.mesh_history import describe_mesh_change
+from simdist.runs.resharding import needs_resharding, reshard_checkpoint, upgrade_on_saved_mesh
 from simdist.runs.resume_validation import TIMING_SECTIONS, find_incompatible_changes
 
 if TYPE_CHECKING:
@@ -166,11 +168,24 @@ class RunCheckpointer:
     def restore(self, checkpoint: Checkpoint, engine: Engine, record: LockstepRecord) -> None:
         """Load ``checkpoint`` into a new engine (worker states) and run record (metrics and simulated clock).
 
+        The states are resharded if the mesh has changed.
+
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
         """
-        record.restore(checkpoint.recorded)
-        parts, notes = upgrade_states(checkpoint, engine, record.session.job)
+        job, settings = record.session.job, self._scenario.to_dict()
+        mesh_notes: list[str] = []
+        if needs_resharding(checkpoint, job):
+            upgraded, notes = upgrade_on_saved_mesh(checkpoint, self._scenario, job)
+            parts, mesh_notes = reshard_checkpoint(upgraded, engine, self._scenario.schedule, job)
+        else:
+            parts, notes = upgrade_states(checkpoint, engine, job)
+        saved = upgrade_saved_scenario(checkpoint, settings)
+        change = describe_mesh_change(saved, settings, checkpoint.step, mesh_notes)
+        record.restore(checkpoint.recorded, change)
+        if change is not None:
+            listed = ", ".join(f"{key} from {old} to {new}" for key, (old, new) in change.settings.items())
+            self._log("; ".join([f"after step {checkpoint.step}, changing {listed}", *change.notes]))
         engine.restore(parts, checkpoint.step)
         if checkpoint.format not in OLD_FORMATS:
             self.check_times(checkpoint, record)

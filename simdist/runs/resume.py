@@ -12,11 +12,11 @@ from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
-from simdist.results.io.schemas import Environment, read_json
+from simdist.results.io.schemas import Environment, read_json, read_yaml
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
-from simdist.runs.resume_validation import EXECUTION_SECTIONS, TIMING_SECTIONS
+from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
 from simdist.runs.sweep.runner import read_summary
@@ -37,12 +37,13 @@ def resume(
 ) -> bool:
     """Resume a run from its last intact checkpoint, or from step 1 if it has none.
 
-    The result is bitwise identical to that of an uninterrupted run.
+    On the same mesh, the result is bitwise identical to that of an uninterrupted run.
 
     Args:
         folder: the run folder.
         changes: overrides by dotted key. Only ``steps``, execution settings (such as ``engine``) and ``network``,
             ``compute`` and ``overlap`` may change. The last three also recompute the completed steps' simulated times.
+            ``mesh``, ``workload.batch`` and ``accumulate`` may change if the global batch size stays the same.
         progress, ray_address, publish, shown, hooks: see :func:`simdist.runs.runner.run`.
 
     Returns:
@@ -56,9 +57,10 @@ def resume(
         raise InputError(f"got {str(folder)!r}, which is not a run folder; expected a folder written by `simdist run`")
     sections = (*EXECUTION_SECTIONS, *TIMING_SECTIONS, "steps")
     for key in changes:
-        if key.partition(".")[0] not in sections:
+        if key.partition(".")[0] not in sections and not is_mesh_key(key):
             raise InputError(
-                f"--set: got {key!r}, which cannot change when resuming; expected keys of {', '.join(sections)}"
+                f"--set: got {key!r}, which cannot change when resuming; expected keys of "
+                f"{', '.join((*sections, 'mesh', *BATCH_KEYS))}"
             )
     with lock_folder(folder):
         scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
@@ -113,6 +115,9 @@ def resume_locked(
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
-    recorder.prepare_resume(scenario.to_yaml(), environment, further=summary.get("status") == "done")
+    outdated = (
+        summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
+    )
+    recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated)
     execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)
     return True

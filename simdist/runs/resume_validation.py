@@ -16,6 +16,13 @@ EXECUTION_SECTIONS = ("engine", "checkpoint", "name", "label")
 #: Sections that determine simulated time. They affect values only under timing-dependent schedules. Changing them
 #: retimes the completed steps (see :mod:`simdist.runs.retime.runner`).
 TIMING_SECTIONS = ("network", "compute", "overlap")
+#: Keys that may change together with ``mesh``, as long as the global batch size stays the same.
+BATCH_KEYS = ("workload.batch", "accumulate", "accumulate_sync")
+
+
+def is_mesh_key(key: str) -> bool:
+    """Return whether a dotted key sets how the global batch and the model are divided among the workers."""
+    return key.partition(".")[0] == "mesh" or key in BATCH_KEYS
 
 
 def check_timing_keys(keys: Iterable[str]) -> None:
@@ -58,9 +65,36 @@ def find_incompatible_changes(
             continue
         if key == "steps" and now.schedule.uniform:
             differences += _describe_steps_change(before, now, step)
-        else:
+        elif not is_mesh_key(key):
             differences.append(f"{key} was {before!r} and is now {after!r}")
-    return differences
+        elif not now.schedule.uniform:
+            differences.append(
+                f"{key} was {before!r} and is now {after!r} (workers of {now.schedule.name!r} share no step boundary "
+                "at which their states could be resharded)"
+            )
+    return differences or _describe_batch_change(was, now)
+
+
+def _describe_batch_change(was: Mapping[str, Any], now: Scenario) -> list[str]:
+    """Describe a change of the global batch size, which would change the examples of each step, and how to avoid it."""
+    batches = [data["workload"].get("batch") for data in (was, now.to_dict())]
+    sized = all(isinstance(batch, int) for batch in batches)
+    if not sized and batches[0] != batches[1]:
+        return [f"workload.batch was {batches[0]!r} and is now {batches[1]!r}"]
+    before, after = batches if sized else (1, 1)
+    total = was["mesh"]["replicas"] * was["mesh"]["shards"] * was["accumulate"] * before
+    if total == (current := now.workers * now.accumulate * after):
+        return []
+    share, rest = divmod(total, now.workers)
+    if rest:
+        remedy = f"the number of workers must divide {total}"
+    elif share % now.accumulate == 0 and sized:
+        remedy = f"workload.batch={share // now.accumulate} keeps it"
+    else:
+        remedy = f"accumulate=1 with workload.batch={share} keeps it" if sized else f"accumulate={share} keeps it"
+    return [
+        f"the global batch (mesh workers x accumulate x workload.batch) was {total} and is now {current} ({remedy})"
+    ]
 
 
 def _same_content(before: Any, after: Any, code_then: Mapping[str, str], code_now: Mapping[str, str]) -> bool:

@@ -9,12 +9,15 @@ from typing import Any, ClassVar
 from pydantic import Field, field_validator
 from torch import Tensor
 
+from simdist.errors import InputError
 from simdist.optimizers import SGD, MeshShape
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica
+from simdist.parallelism.resharding.tensors import Grid, NoteFn, select
+from simdist.parallelism.resharding.worker_states import reshard_outer_states, reshard_worker_states
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
@@ -75,6 +78,16 @@ class DiLoCo(Schedule):
         if axis == "replicas":
             return replace(job, rule=self.outer)
         return replace(job, mesh=MeshShape(1, job.mesh.shards))
+
+    def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:
+        if old.mesh.replicas != new.mesh.replicas:
+            raise InputError(f"each {self.name} replica has its own inner optimizer, so only mesh.shards can change")
+        inner, outer = ((self.averages(axis, old), self.averages(axis, new)) for axis in ("shards", "replicas"))
+        trained = [
+            reshard_worker_states(*inner, [replica], [fresh], note)[0]
+            for replica, fresh in zip(select(saved, "trained"), select(initial, "trained"), strict=True)
+        ]
+        return reshard_outer_states(*outer, saved, initial, trained, note)
 
     def program(self, job: Job) -> DiLoCoProgram:
         return DiLoCoProgram(job, self)

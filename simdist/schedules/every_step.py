@@ -8,6 +8,8 @@ from torch import Tensor
 
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
+from simdist.parallelism.resharding.tensors import Grid, NoteFn
+from simdist.parallelism.resharding.worker_states import reshard_worker_states
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
@@ -23,6 +25,9 @@ class EveryStep(Schedule):
 
     def kind(self, step: int) -> None:
         """Return the same key (None) for every step, telling dry runs that all steps issue the same operations."""
+
+    def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:
+        return reshard_worker_states(old, new, saved, initial, note)
 
     def program(self, job: Job) -> EveryStepProgram:
         return EveryStepProgram(job)
@@ -45,7 +50,10 @@ class EveryStepProgram(Program):
         return state, report
 
     async def parameters(self, worker: Worker, state: WorkerState) -> dict[str, Tensor]:
-        return await self.replica.parameters(worker, state)
+        # Validation uses worker 0's buffers, so the final model does too.
+        workers = worker.mesh.measuring().workers
+        buffers = {name: await workers.broadcast(x, 0) for name, x in state.buffers.items()}
+        return {**await self.replica.parameters(worker, state), **buffers}
 
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         return self.replica.held(worker, state)

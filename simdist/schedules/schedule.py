@@ -13,6 +13,7 @@ from simdist.settings import Settings
 
 if TYPE_CHECKING:
     from simdist.parallelism.job import Job
+    from simdist.parallelism.resharding.tensors import Grid, NoteFn
     from simdist.program import MeshShape
     from simdist.program.program import Program
 
@@ -90,6 +91,19 @@ class Schedule(Settings, ABC):
         For example, DiLoCo substitutes its outer optimizer for ``replicas``. The default returns ``job`` unchanged.
         """
         return job
+
+    def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:
+        """Convert saved worker states to another mesh. States are plain data, listed by replica and then by shard.
+
+        Args:
+            saved: The states of the workers of ``old``.
+            initial: The initial states of the workers of ``new``.
+            note: Called with a sentence for any state that is not carried over unchanged.
+
+        Raises:
+            InputError: If the states have no equivalent on the new mesh, which is the default.
+        """
+        raise InputError(f"schedule {self.name!r} does not implement reshard()")
 
     @abstractmethod
     def program(self, job: Job) -> Program:

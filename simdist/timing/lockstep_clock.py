@@ -68,6 +68,10 @@ class LockstepClock:
         lag = None if self._lag is None else list(self._lag)
         return {"start": self._start, "now": self._now, "lag": lag, "number": self._number}
 
+    def change_mesh(self, pricer: StepSimulator) -> None:
+        """Time the following steps with ``pricer``, whose workers start together after the last step has ended."""
+        self._pricer, self._start, self._lag = pricer, self._now, None
+
     def advance(self, ops: StepOps) -> StepTimes:
         """Simulate the next step and advance the clock to its end."""
         self._number += 1

@@ -64,6 +64,22 @@ def test_resume_continues_from_saved_state(case, tmp_path):
     assert after[:INTERRUPT_AT] == before
 
 
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("case", "changes"),
+    [
+        ("b096ffa/dion-ddp", {"mesh.replicas": 1, "accumulate": 2}),
+        ("b096ffa/module-adamw", {"mesh.replicas": 2, "workload.batch": 1}),
+        ("2577bf4/orth_dion-fsdp", {"mesh.replicas": 2, "mesh.shards": 1}),
+    ],
+)
+def test_resume_on_another_mesh(case, changes, tmp_path):
+    run = copy_run(case, tmp_path)
+    resume(run, changes | {"steps": 5}, False)
+    resume(run, {"steps": 7}, False)
+    assert_original_losses(run)
+
+
 def test_event_driven_run_without_checkpoint_restarts(tmp_path):
     run = copy_run("b096ffa/async_server", tmp_path)
     assert not (run / "checkpoints").exists()

@@ -93,7 +93,8 @@ def test_a_finished_run_goes_further(call: Call, whole: Path, tmp_path: Path) ->
     ("changes", "message"),
     [
         ({"optimizer__lr": 0.5}, r"optimizer\.lr was 0\.05 .* 0\.5\b"),
-        ({"seed": 9, "mesh__shards": 1}, r"seed was 0 .* 9; mesh\.shards was 2 .* 1\b"),
+        ({"seed": 9, "optimizer__rank": 1}, r"seed was 0 .* 9; optimizer\.rank was 2 .* 1\b"),
+        ({"mesh__shards": 1}, r"global batch .* was \d+ .*workload\.batch=\d+"),
         ({"steps": 4}, r"steps was 7 .* 4\b.*already done"),
     ],
 )

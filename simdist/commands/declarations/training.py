@@ -131,7 +131,7 @@ def resume(
 ) -> dict[str, Any]:
     """Resume a run from its last checkpoint.
 
-    On the same kind of processor, the result is bitwise identical to an uninterrupted run.
+    On the same mesh and kind of processor, the result is bitwise identical to an uninterrupted run.
     """
     from simdist.files.import_trust import block_bundled_imports
     from simdist.results.io.staging import open_results

@@ -30,7 +30,7 @@ from simdist.errors import InputError
 from simdist.linalg.costs import Cost, householder_qr_cost
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
-from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
@@ -38,6 +38,7 @@ from simdist.optimizers.low_rank.rank_controller import RankController, RankStat
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
 from simdist.program import Worker
 from simdist.program.random import normal
+from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFraction
 
 
@@ -138,6 +139,18 @@ class AdaptiveRankOptimizer(RankController, LowRankOptimizer):
         basis = pad(state.basis, (0, self._width(stack, rank) - first))
         erank = rank.double()
         return AdaptiveState(state.buffer, basis, state.step, rank, erank, torch.zeros_like(erank))
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        return super().describe_state() | {"rank": "shared", "erank": "shared", "error": "shared"}
+
+    def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
+        # All matrices of a stack have the same number of columns, of which those beyond a matrix's rank are zero.
+        width = self._width(new, torch.stack([state["rank"] for state in states.values()]))
+        active = {name: state | {"basis": state["basis"][:, : state["rank"]]} for name, state in states.items()}
+        return {
+            name: state | {"basis": pad(state["basis"], (0, width - state["basis"].shape[-1]))}
+            for name, state in super().convert_states(active, old, new, seed).items()
+        }
 
     def _width(self, stack: Stack, rank: Tensor) -> int:
         if self.wire_form == "pad_to_cap":

@@ -46,7 +46,7 @@ from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.linalg.costs import Cost, matmul_cost
-from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
@@ -63,6 +63,7 @@ from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
+from simdist.program.state_layout import StateLayout
 from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 
 #: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
@@ -223,6 +224,23 @@ class LowRankOptimizer(SpectralOptimizer):
         dtype = torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
         basis = worker.mesh.shards.share(whole, dim=-2)
         return LowRankState(torch.zeros_like(x, dtype=dtype), basis.to(dtype), step)
+
+    def orient(self, stack: Stack) -> Stack:
+        return stack.transposed() if self._needs_transpose(stack) else stack
+
+    def describe_state(self) -> dict[str, StateLayout]:
+        # Replicas that exchange factors depend only on the mean of their residuals.
+        return {"buffer": "mean_rows", "basis": "rows"}
+
+    def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
+        if old.turned == new.turned:
+            return states
+        # The residual can be transposed, but the basis spans the other side, so the power iteration starts again.
+        converted = {}
+        for name, state in states.items():
+            basis = self.start(normal((new.shape[0], state["basis"].shape[-1]), seed, f"V/{name}"))
+            converted[name] = state | {"buffer": state["buffer"].mT, "basis": basis.to(state["basis"])}
+        return converted
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Return ``state`` with the new error-feedback residual.

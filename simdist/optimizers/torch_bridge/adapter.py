@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Literal
@@ -51,6 +52,7 @@ from simdist.optimizers.torch_bridge.elementwise import (
 )
 from simdist.optimizers.torch_bridge.functional_step import has_modes, isolate_rng
 from simdist.optimizers.torch_bridge.probe import measure_sharding_error, probe_optimizer
+from simdist.optimizers.torch_bridge.resharding import reshard_torch_state
 from simdist.optimizers.torch_bridge.signature import Signature, inspect_optimizer
 from simdist.program import Worker
 from simdist.program.state_serialization import DynamicState
@@ -228,6 +230,9 @@ class TorchOptimizer(Rule):
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return count_state_bytes(state)
+
+    def reshard_state(self, saved: Sequence[Any], old: Stack, new: Stack, x: Sequence[Tensor]) -> list[Any]:
+        return reshard_torch_state(self, saved, old, new, x)
 
     def __reduce__(self) -> Any:
         return _rebuilt, (self.name, {key: getattr(self, key) for key in type(self).model_fields})

@@ -57,6 +57,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
             f"Resumed with changed user code (environment.json lists the steps and files): {_labels(mixed)}. "
             "No single version of the code reproduces these results."
         )
+    messages += describe_mesh_changes(trained)
     if edited := [run for run in runs if run.scenario_edited]:
         messages.append(
             f"scenario.yaml was changed after the run: {_labels(edited)}. The settings shown may not be those used."
@@ -70,6 +71,18 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
     if without_result:
         messages.append(f"Not finished, so not shown: {_join_names(without_result)}.")
     return messages
+
+
+def describe_mesh_changes(runs: Sequence[Run]) -> list[str]:
+    """Return a warning if any of the runs was resumed on another mesh, so that its settings cover only some steps."""
+    if not (moved := [run for run in runs if run.summary.get("mesh_changes")]):
+        return []
+    return [
+        (
+            f"Resumed on another mesh or batch split (environment.json lists the steps): {_labels(moved)}. Times and "
+            "bytes count each step on its own mesh; settings and utilization are those of the last mesh."
+        )
+    ]
 
 
 def describe_revisions(runs: Sequence[Run]) -> list[str]:

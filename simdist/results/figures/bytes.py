@@ -47,10 +47,7 @@ def plot_bytes_by_purpose(comparison: Comparison) -> Figure:
 
     A second bar above it shows the bytes on links whose rate is ``network.bandwidth``, if they differ from the total.
     """
-    tables = [
-        {key: size * run.summary.get("workers", 1) for key, size in run.bytes_by_purpose.items()}
-        for run in comparison.first_runs.values()
-    ]
+    tables = [run.bytes_by("purpose", "axis", per_worker=False) for run in comparison.first_runs.values()]
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
     scale, unit = size_scale(max(sum(table.values()) for table in tables))

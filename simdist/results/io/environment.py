@@ -14,6 +14,7 @@
 ``nodes``              one item per machine, including those used after a resume: ``after_step``, ``name``,
                        ``versions`` and ``arithmetic``
 ``code_changes``       one item per resume with changed user code: ``after_step`` and ``files``
+``mesh_changes``       one item per resume on another mesh (:class:`simdist.results.io.schemas.MeshChange`)
 ``versions``           Python and package versions
 ``git_revision``       revision of the simdist source
 ``host``               name, platform, architecture and number of CPUs

@@ -1,14 +1,16 @@
 """Serialization of ``program.json``, the operation log from which a run can be re-simulated on another network.
 
 For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
-one index per step. For asynchronous runs, ``waves`` lists the distinct waves (sets of operations that a worker issues
-together), and ``workers`` holds each worker's wave indices and step reports.
+one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. For asynchronous runs,
+``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
+worker's wave indices and step reports.
 """
 
 from __future__ import annotations
 
 import json
 from dataclasses import asdict
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeAlias, get_type_hints
 
@@ -18,6 +20,7 @@ from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError, format_command
 from simdist.results.io.atomic import atomic_file
+from simdist.results.io.schemas import MeshChange
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
@@ -34,11 +37,16 @@ _AXES = ("replicas", "shards", "workers")
 
 
 class ProgramFile:
-    """The operations of each step of a run whose workers all issue the same ones; identical steps are stored once."""
+    """The operations of each step of a run whose workers all issue the same ones; identical steps are stored once.
+
+    Attributes:
+        mesh_changes: the resumes on another mesh, in order. Steps after the last one ran on the scenario's mesh.
+    """
 
     def __init__(self) -> None:
         self._indices: dict[StepOps, int] = {}
         self.steps: list[int] = []
+        self.mesh_changes: list[MeshChange] = []
 
     def add(self, ops: StepOps) -> None:
         self.steps.append(self._indices.setdefault(ops, len(self._indices)))
@@ -48,9 +56,16 @@ class ProgramFile:
         structures = list(self._indices)
         return [structures[number] for number in self.steps]
 
+    def split_by_mesh(self) -> list[list[StepOps]]:
+        """Return the operations of every step, in one list per mesh that the run used."""
+        ops, ends = self.ops(), [change.after_step for change in self.mesh_changes]
+        return [ops[first:end] for first, end in pairwise([0, *ends, len(ops)])]
+
     def to_plain(self) -> dict[str, Any]:
         """Return the recording as plain data."""
-        return {"structures": [list(map(_serialize_wave, ops)) for ops in self._indices], "steps": self.steps}
+        data = {"structures": [list(map(_serialize_wave, ops)) for ops in self._indices], "steps": self.steps}
+        changes = [change.model_dump() for change in self.mesh_changes]
+        return {**data, "mesh_changes": changes} if changes else data
 
     @classmethod
     def from_plain(cls, data: Any) -> ProgramFile:
@@ -61,6 +76,9 @@ class ProgramFile:
         program = cls()
         for number in data["steps"]:
             program.add(structures[_check_index(number, len(structures), "steps")])
+        program.mesh_changes = [MeshChange.model_validate(change) for change in data.get("mesh_changes", [])]
+        for change in program.mesh_changes:
+            _check_index(change.after_step, len(program.steps) + 1, "mesh_changes")
         return program
 
 

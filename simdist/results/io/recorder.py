@@ -24,7 +24,7 @@ from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
 from simdist.results.io.atomic import atomic_file, atomic_file_set
 from simdist.results.io.environment import describe_machine, record_nodes
-from simdist.results.io.schemas import hash_scenario
+from simdist.results.io.schemas import MeshChange, hash_scenario
 from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
 from simdist.url_redaction import redact_data
 
@@ -102,7 +102,7 @@ class Recorder:
         Args:
             scenario_yaml: the resolved scenario for the remaining steps.
             environment: the contents of ``environment.json``.
-            further: whether a finished run is being extended, which invalidates its ``summary.json``.
+            further: whether the run is extended after finishing or changes mesh, which invalidates ``summary.json``.
         """
         self._extending = further
         self._environment = {**environment, "resumed": [*environment.get("resumed", []), describe_machine()]}
@@ -138,6 +138,11 @@ class Recorder:
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
         self._environment.pop("code_changes", None)
         self._environment |= {"code_changes": changes} if changes else {}
+
+    def record_mesh_changes(self, changes: Sequence[MeshChange]) -> None:
+        """Record the run's resumes on another mesh; :meth:`record_nodes` writes them to disk."""
+        self._environment.pop("mesh_changes", None)
+        self._environment |= {"mesh_changes": [change.model_dump() for change in changes]} if changes else {}
 
     def check_not_moved(self) -> None:
         """Check that the run folder is still the one in which the run started.

@@ -205,14 +205,15 @@ class Run:
         """Mean bytes per worker per step, by purpose (such as gradient reduction) and mesh axis."""
         return self.bytes_by("purpose", "axis")
 
-    def bytes_by(self, *columns: str) -> dict[tuple[str, ...], float]:
+    def bytes_by(self, *columns: str, per_worker: bool = True) -> dict[tuple[str, ...], float]:
         """Return the mean bytes per worker per step, grouped by the given ``ledger.parquet`` columns, largest first.
 
-        Totals are divided by the worker count, so a message from a single worker is averaged over all workers too.
+        Totals are divided by the worker count if ``per_worker`` is set, even for a message from a single worker.
         """
-        table = self.ledger([*columns, "sent_bytes_total"])
-        sent = read_numeric_column(self.path / "ledger.parquet", table, "sent_bytes_total", whole=True)
-        share = pyarrow.array(sent / self.summary.get("workers", 1))
+        varies = per_worker and self.summary.get("mesh_changes")  # then each row has its own worker count
+        table = self.ledger([*columns, column := "sent_bytes_per_worker" if varies else "sent_bytes_total"])
+        sent = read_numeric_column(self.path / "ledger.parquet", table, column, whole=True)
+        share = pyarrow.array(sent / self.summary.get("workers", 1) if per_worker and not varies else sent)
         keys = pyarrow.table({**{name: table[name] for name in columns}, "sent": share})
         sums = keys.group_by([*columns]).aggregate([("sent", "sum")]).to_pylist()
         steps = max(1, len(self.steps["step"]))

@@ -44,6 +44,22 @@ class FileSchema(Settings):
     model_config = ConfigDict(extra="allow", strict=True)
 
 
+class MeshChange(FileSchema):
+    """A resume on another mesh; an item of ``mesh_changes`` in the environment, the summary and ``program.json``.
+
+    Attributes:
+        after_step: the last step on the former mesh.
+        settings: the former and the new value of each changed setting, by dotted key.
+        sections: the former ``mesh`` section, and the former values of changed network, compute and overlap settings.
+        notes: descriptions of the state that was not carried over unchanged.
+    """
+
+    after_step: Count
+    settings: dict[str, list[Any]]
+    sections: dict[str, dict[str, Any]]
+    notes: list[str]
+
+
 class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
@@ -60,6 +76,7 @@ class Summary(FileSchema):
     compute_seconds_per_step: Amount | None = None
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None
+    mesh_changes: list[MeshChange] = Field(default_factory=list)
 
 
 class ArithmeticChange(FileSchema):
@@ -95,6 +112,7 @@ class Environment(FileSchema):
     arithmetic_changes: list[ArithmeticChange] = Field(default_factory=list)
     own_code: dict[str, str] = Field(default_factory=dict)
     code_changes: list[CodeChange] = Field(default_factory=list)
+    mesh_changes: list[MeshChange] = Field(default_factory=list)
 
 
 class SavedSection(FileSchema):

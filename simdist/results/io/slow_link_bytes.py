@@ -31,7 +31,7 @@ def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: in
     """Return the bytes that all workers sent in each step over links whose rate is ``network.bandwidth``.
 
     The result has shape [steps]. It is None if the network has no such links or cannot be rebuilt without importing
-    user code, or if the recorded operations are missing or do not reproduce the stored ``ledger.parquet``.
+    user code, or if the recorded operations are missing, span several meshes or do not reproduce ``ledger.parquet``.
 
     Args:
         folder: a run folder, or one of its ``simdist retime`` results.
@@ -46,6 +46,8 @@ def recover_slow_link_bytes(folder: Path, scenario: Mapping[str, Any], steps: in
 
 def _recover(folder: Path, scenario: Mapping[str, Any], steps: int) -> Column | None:
     recording = read_program((folder.parents[1] if (folder / "network.yaml").is_file() else folder) / "program.json")
+    if isinstance(recording, ProgramFile) and recording.mesh_changes:
+        return None
     shape = scenario["mesh"]["replicas"], scenario["mesh"]["shards"]
     mesh = MeshShape(*shape)
     WORKER_LIMIT.check(mesh.workers, "mesh")

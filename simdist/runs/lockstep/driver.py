@@ -43,6 +43,7 @@ def run_lockstep(session: Session, ray_address: str | None) -> tuple[dict[str, t
         try:
             return _train(session, record, saver, interruption, ray_address)
         finally:
+            session.extra |= record.summarize_meshes()
             if session.has_stepped:
                 session.recorder.check_not_moved()
                 write_program(folder / "program.json", record.program)
@@ -74,6 +75,7 @@ def _train(
             saver.restore(checkpoint, engine, record)
             session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
         session.recorder.record_code_changes(record.step, saver.changed_files)
+        session.recorder.record_mesh_changes(record.program.mesh_changes)
         session.record_nodes(engine, record.step)
         session.warn_about_head_loss(ray_address)
         with interruption.defer_signals():

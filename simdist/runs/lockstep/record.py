@@ -6,14 +6,20 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.descriptors import StepOps
 from simdist.results.io.operation_log import ProgramFile
+from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.lockstep.trace_export import StepTracer
+from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
     from simdist.engines.lockstep import StepOutcome
     from simdist.results.io.checkpoints import RunHistory
+    from simdist.results.io.schemas import MeshChange
     from simdist.runs.session import Session
+    from simdist.scenario.timing_config import HasTimingConfig
+    from simdist.timing.step_time import StepSimulator
 
 
 class LockstepRecord:
@@ -30,6 +36,11 @@ class LockstepRecord:
         self.program = ProgramFile()
         self._tracer = StepTracer(session.trace, session.step_simulator)
         self.step = 0
+        self._mesh: tuple[HasTimingConfig, StepSimulator] = session.scenario, session.step_simulator
+        #: The mesh that takes over after a step, by step.
+        self._next_meshes: dict[int, tuple[HasTimingConfig, StepSimulator]] = {}
+        #: The transfers on each mesh before the current one.
+        self._traffic: list[MeshTraffic] = []
 
     @property
     def clock_state(self) -> dict[str, Any]:
@@ -43,20 +54,60 @@ class LockstepRecord:
         sent = self.session.ledger.step_bytes(outcome.ops)
         self.session.add_row(sent, {"step": outcome.step, **outcome.report, **times})
 
-    def restore(self, recorded: RunHistory) -> None:
-        """Rebuild the per-step metrics, transfer log, clock and trace by replaying a checkpoint's operations."""
-        rows = []
+    def restore(self, recorded: RunHistory, change: MeshChange | None = None) -> None:
+        """Rebuild the per-step metrics, transfer log, clock and trace by replaying a checkpoint's operations.
+
+        Args:
+            change: the change of mesh with which the run resumes from that checkpoint, if any.
+        """
         assert isinstance(recorded.program, ProgramFile)
+        session, changes = self.session, [*recorded.program.mesh_changes, *([change] if change else [])]
+        self.program.mesh_changes = changes
+        if changes:
+            meshes = [
+                (one, build_step_simulator(one)) for one in list_former_conditions(changes, session.scenario.to_dict())
+            ]
+            meshes.append(self._mesh)
+            self._mesh = (first, pricer) = meshes[0]
+            self._next_meshes = {one.after_step: mesh for one, mesh in zip(changes, meshes[1:], strict=True)}
+            self.clock.change_mesh(pricer)
+            session.ledger.change_mesh(first.mesh.shape, pricer.plans)
+            session.trace = PerfettoTrace(first.workers)
+            self._tracer = StepTracer(session.trace, pricer)
+        rows = []
         for row, ops in zip(recorded.steps, recorded.program.ops(), strict=True):
             times = self._record_step(row["step"], ops)
-            rows.append({**row, **times, **self.session.count_sent_bytes(self.session.ledger.step_bytes(ops))})
-        self.session.restore_rows(rows, recorded.diagnostics)
+            sent = session.ledger.step_bytes(ops)
+            per_worker = {"sent_bytes_per_worker": sent / session.ledger.mesh.workers}
+            rows.append({**row, **times, **session.count_sent_bytes(sent), **per_worker})
+        session.restore_rows(rows, recorded.diagnostics)
+
+    def summarize_meshes(self) -> dict[str, Any]:
+        """Return the entries of ``summary.json`` that account for changes of mesh; empty if there were none."""
+        rows = self.session.recorder.steps
+        if not (self.program.mesh_changes and rows):
+            return {}
+        return {
+            "bottleneck_bytes_per_step": count_link_bytes([*self._traffic, self._count_traffic()], len(rows)),
+            "sent_bytes_per_worker_per_step": sum(row["sent_bytes_per_worker"] for row in rows) / len(rows),
+            "mesh_changes": [change.model_dump() for change in self.program.mesh_changes],
+        }
+
+    def _count_traffic(self) -> MeshTraffic:
+        conditions, pricer = self._mesh
+        return MeshTraffic(conditions, pricer.network, self.session.ledger.count_transfers())
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
         """Simulate a step's timing, add it to the transfer log and trace, and return its ``steps.parquet`` times."""
+        if self.step in self._next_meshes:
+            self._traffic.append(self._count_traffic())
+            self._mesh = (conditions, pricer) = self._next_meshes[self.step]
+            self.clock.change_mesh(pricer)
+            self.session.ledger.change_mesh(conditions.mesh.shape, pricer.plans)
         times = self.clock.advance(ops)
         self.program.add(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
-        self._tracer.add(step, ops, times)
+        if not self._traffic:  # a trace shows the workers and links of one mesh
+            self._tracer.add(step, ops, times)
         self.step = step
         return {name: getattr(times, name) for name in TIME_COLUMNS}

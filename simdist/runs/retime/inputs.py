@@ -81,19 +81,24 @@ def reject_time_overflow(run: Path) -> Iterator[None]:
 
 
 def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
-    """Return the recorded operations of each step, for a run whose workers all issued the same ones (lockstep).
+    """Return the recorded operations of each step on the run's last mesh, if all workers issued the same ones.
 
     Raises:
         InputError: if ``program.json`` is missing, corrupt, not from a lockstep run, or inconsistent with the mesh.
     """
-    file = run / "program.json"
-    recording, mesh = read_program(file), conditions.mesh.shape
+    recording = read_program(run / "program.json")
     if not isinstance(recording, ProgramFile):
         raise InputError(f"the workers of {str(run)!r} request different operations; expected a lockstep run")
-    program = recording.ops()
+    program = recording.split_by_mesh()[-1]
+    check_roots(run, program, conditions)
+    return program
+
+
+def check_roots(run: Path, program: list[StepOps], conditions: Conditions) -> None:
+    """Raise InputError if a recorded collective has a root outside the mesh of ``conditions``."""
+    file, mesh = run / "program.json", conditions.mesh.shape
     for op in {op for ops in set(program) for wave in ops for op in wave if isinstance(op, CollectiveOp)}:
         if op.root >= mesh.size(op.axis):
             raise InputError(
                 f"{file} is damaged (root: got {op.root} for {mesh.size(op.axis)} {op.axis}); run the scenario again"
             )
-    return program

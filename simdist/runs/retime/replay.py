@@ -7,11 +7,11 @@ bitwise identical to those of a full run.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, repeat
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.compat.recordings import lacks_costs
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
-from simdist.network.network import Network
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import mean_times
@@ -31,8 +30,9 @@ from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.lockstep.trace_export import StepTracer
-from simdist.runs.retime.inputs import read_recorded_steps
-from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
+from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
+from simdist.runs.retime.inputs import check_roots
+from simdist.runs.timing_builders import build_step_simulator, build_timeline
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
 from simdist.timing.step_time import StepSimulator
@@ -48,8 +48,7 @@ class ReplayResult:
         times: the start and end time of each ledger row, with shape [2, rows].
         sha256: the ledger's hash.
         trace: a trace of the first steps, if requested.
-        network: the network that the run was replayed on.
-        transfers: (ledger entry, number of rows) for each group of rows that send the same messages.
+        traffic: the network and the transfers of each mesh that the run used.
     """
 
     columns: dict[str, list[Any]]
@@ -58,13 +57,11 @@ class ReplayResult:
     sha256: str
     trace: PerfettoTrace | None
     conditions: Conditions
-    network: Network
-    transfers: Sequence[tuple[LedgerEntry, int]]
+    traffic: Sequence[MeshTraffic]
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
-        traffic = build_link_traffic(self.conditions, self.network, key)
-        return traffic.count_per_step(self.transfers, len(self.columns["simulated_seconds"]))
+        return count_link_bytes(self.traffic, len(self.columns["simulated_seconds"]), key)
 
 
 class RecordedRun(ABC):
@@ -121,18 +118,19 @@ class RecordedRun(ABC):
         }
 
 
-def load_recorded_run(folder: Path, conditions: Conditions) -> RecordedRun:
+def load_recorded_run(folder: Path, conditions: Conditions, overridden: Collection[str] = ()) -> RecordedRun:
     """Load a finished run so that it can be re-simulated under other network, compute or overlap settings.
 
     Args:
         conditions: the run's timing settings, from :func:`simdist.runs.retime.inputs.read_timing_config`.
+        overridden: the dotted keys that replays will change, for the steps on former meshes too.
 
     Raises:
         InputError: if ``folder`` does not contain a run that can be re-simulated.
     """
     recording = read_program(folder / "program.json")
     if isinstance(recording, ProgramFile):
-        return RecordedLockstepRun(folder, conditions)
+        return RecordedLockstepRun(folder, recording, conditions, overridden)
     return RecordedEventRun(folder, recording)
 
 
@@ -143,61 +141,92 @@ class _CachedLedger:
     table: LedgerTable
     sha256: str
     sent: list[int]
-    transfers: Sequence[tuple[LedgerEntry, int]]
+    sent_per_worker: list[float]
+    #: The grouped transfers on each mesh.
+    transfers: list[Sequence[tuple[LedgerEntry, int]]]
+
+
+class _Phase(NamedTuple):
+    """The consecutive steps that ran on one mesh, with the settings and the step-time model to replay them under."""
+
+    program: list[StepOps]
+    conditions: Conditions
+    pricer: StepSimulator
 
 
 class RecordedLockstepRun(RecordedRun):
     """A recorded run whose workers all issued the same operations, ready for replay on other networks."""
 
-    def __init__(self, folder: Path, conditions: Conditions) -> None:
+    def __init__(
+        self, folder: Path, recording: ProgramFile, conditions: Conditions, overridden: Collection[str]
+    ) -> None:
         super().__init__(folder)
-        self._program = read_recorded_steps(folder, conditions)
-        self._structures = list(dict.fromkeys(self._program))
-        self.missing_costs = lacks_costs(self._structures)
+        self._program, self._parts = recording.ops(), recording.split_by_mesh()
+        self._structures = [list(dict.fromkeys(part)) for part in self._parts]
+        self._changes, self._overridden = recording.mesh_changes, overridden
+        for structures, one in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
+            check_roots(folder, structures, one)
+        self.missing_costs = lacks_costs([ops for structures in self._structures for ops in structures])
         self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
         self.check_step_count(len(self._program))
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
-        pricer = build_step_simulator(conditions)
-        clock = LockstepClock(pricer)
-        times = [clock.advance(ops) for ops in self._program]
-        cached = self._build_ledger(conditions, pricer)
+        phases = self._build_phases(conditions)
+        times = _simulate(phases)
+        cached = self._build_ledger(phases)
         columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIME_COLUMNS}
         columns["sent_bytes_total"] = list(accumulate(cached.sent))
-        columns["sent_bytes_per_worker"] = [size / conditions.workers for size in cached.sent]
-        trace = self._build_trace(pricer, times) if traced else None
-        spans = self._ledger_times(times)
-        return ReplayResult(
-            columns, cached.table, spans, cached.sha256, trace, conditions, pricer.network, cached.transfers
-        )
+        columns["sent_bytes_per_worker"] = cached.sent_per_worker
+        trace = self._build_trace(phases[0], times) if traced else None
+        traffic = [
+            MeshTraffic(phase.conditions, phase.pricer.network, transfers)
+            for phase, transfers in zip(phases, cached.transfers, strict=True)
+        ]
+        return ReplayResult(columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic)
 
     def simulate_seconds(self, conditions: Conditions) -> float:
-        clock = LockstepClock(build_step_simulator(conditions))
-        return [0.0, *(clock.advance(ops).simulated_seconds for ops in self._program)][-1]
+        return [0.0, *(timing.simulated_seconds for timing in _simulate(self._build_phases(conditions)))][-1]
 
-    def _build_trace(self, pricer: StepSimulator, times: Sequence[StepTimes]) -> PerfettoTrace:
-        trace = PerfettoTrace(pricer.network.workers)
-        tracer = StepTracer(trace, pricer)
-        for step, ops, timing in zip(self.steps.step_numbers, self._program, times, strict=True):
+    def _list_conditions(self, latest: Conditions, overridden: Collection[str]) -> list[Conditions]:
+        former = list_former_conditions(self._changes, latest.to_dict(), overridden) if self._changes else []
+        return [*former, latest]
+
+    def _build_phases(self, latest: Conditions) -> list[_Phase]:
+        conditions = self._list_conditions(latest, self._overridden)
+        return [_Phase(part, one, build_step_simulator(one)) for part, one in zip(self._parts, conditions, strict=True)]
+
+    def _build_trace(self, first: _Phase, times: Sequence[StepTimes]) -> PerfettoTrace:
+        """Trace the steps on the first mesh."""
+        trace = PerfettoTrace(first.pricer.network.workers)
+        tracer = StepTracer(trace, first.pricer)
+        for step, ops, timing in zip(self.steps.step_numbers, first.program, times, strict=False):
             tracer.add(step, ops, timing)
         return trace
 
-    def _build_ledger(self, conditions: Conditions, pricer: StepSimulator) -> _CachedLedger:
-        """Build the transfer log for the collective algorithms that the step simulator ``pricer`` selects.
+    def _build_ledger(self, phases: Sequence[_Phase]) -> _CachedLedger:
+        """Build the transfer log for the collective algorithms that the step simulators of ``phases`` select.
 
         The result is cached, because most networks select the same algorithms.
         """
-        plans = tuple(pricer.plans(ops) for ops in self._structures)
+        plans = tuple(
+            phase.pricer.plans(ops) for phase, some in zip(phases, self._structures, strict=True) for ops in some
+        )
         if plans not in self._ledgers:
-            ledger = Ledger(conditions.mesh.shape, pricer.plans)
-            for step, ops in zip(self.steps.step_numbers, self._program, strict=True):
-                ledger.add_step(step, ops, repeat((0.0, 0.0), _count_collectives(ops)))
-            sent = [ledger.step_bytes(ops) for ops in self._program]
+            ledger = Ledger(phases[0].conditions.mesh.shape, phases[0].pricer.plans)
+            steps, sent, per_worker = iter(self.steps.step_numbers), [], []
+            transfers: list[Sequence[tuple[LedgerEntry, int]]] = []
+            for program, conditions, pricer in phases:
+                ledger.change_mesh(conditions.mesh.shape, pricer.plans)
+                for ops in program:
+                    ledger.add_step(next(steps), ops, repeat((0.0, 0.0), _count_collectives(ops)))
+                    sent.append(ledger.step_bytes(ops))
+                    per_worker.append(sent[-1] / conditions.workers)
+                transfers.append(ledger.count_transfers())
             if sum(sent) >= 2**63:
                 raise InputError(
                     f"{self.folder / 'program.json'} is damaged ({sum(sent):.1e} bytes sent); run the scenario again"
                 )
-            self._ledgers[plans] = _CachedLedger(LedgerTable(ledger), ledger.sha256(), sent, ledger.count_transfers())
+            self._ledgers[plans] = _CachedLedger(LedgerTable(ledger), ledger.sha256(), sent, per_worker, transfers)
         return self._ledgers[plans]
 
     def _ledger_times(self, times: Sequence[StepTimes]) -> NDArray[np.float64]:
@@ -210,6 +239,14 @@ class RecordedLockstepRun(RecordedRun):
                 relative[key] = np.array(pairs, dtype=np.float64).reshape(-1, 2).T
             parts.append(step_times.start + relative[key])
         return np.concatenate(parts, axis=1)
+
+
+def _simulate(phases: Sequence[_Phase]) -> list[StepTimes]:
+    clock, times = LockstepClock(phases[0].pricer), list[StepTimes]()
+    for phase in phases:
+        clock.change_mesh(phase.pricer)
+        times += map(clock.advance, phase.program)
+    return times
 
 
 def _count_collectives(ops: StepOps) -> int:
@@ -255,8 +292,7 @@ class RecordedEventRun(RecordedRun):
             ledger.sha256(),
             trace,
             conditions,
-            pricer.network,
-            ledger.count_transfers(),
+            [MeshTraffic(conditions, pricer.network, ledger.count_transfers())],
         )
 
     def simulate_seconds(self, conditions: Conditions) -> float:

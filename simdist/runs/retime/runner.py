@@ -99,7 +99,7 @@ def retime_run(
     check_timing_keys(over)
     with reject_time_overflow(run):
         saved = read_timing_config(run, over)
-        recorded = load_recorded_run(run, saved)
+        recorded = load_recorded_run(run, saved, over)
         target = target or run / "retimed"
         points = use_existing_folder_names(expand_grid(saved, over), target)
         varies_bandwidth = "network.bandwidth" in over

@@ -1,0 +1,1 @@
+"""Conversion of saved worker states, as plain data, from one mesh to another."""

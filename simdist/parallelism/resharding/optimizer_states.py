@@ -1,0 +1,152 @@
+"""Resharding of optimizer state, which is unstacked by parameter because stacks depend on the mesh."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.errors import InputError
+from simdist.optimizers.param_groups import Assignment
+from simdist.parallelism.layout import Layout
+from simdist.parallelism.resharding.fields import check_fields, flatten_fields, has_dims, unflatten_fields
+from simdist.parallelism.resharding.tensors import Grid, NoteFn, gather_tensor, scatter_tensor, select, take_scalar
+from simdist.program.state_layout import StateLayout
+
+
+class _Source(NamedTuple):
+    """Where a parameter was saved: its stack, its workers' states (nested and flat), and its position in them."""
+
+    assignment: Assignment
+    states: Grid
+    fields: Grid
+    position: int
+
+
+def reshard_optimizer_states(
+    old: Layout, new: Layout, saved: Grid, initial: list[Any], params: Grid, seed: int, note: NoteFn
+) -> Grid:
+    """Return each new worker's list of optimizer states, one per stack.
+
+    Args:
+        saved: each old worker's list of states.
+        initial: one new worker's list of initial states.
+        params: each new worker's list of stacked parameters.
+
+    Raises:
+        InputError: if a state cannot be resharded.
+    """
+    sources = {}
+    for index, a in enumerate(old.assignments):
+        states = select(saved, index)
+        for shard, keys in enumerate(_list_keys(a)):
+            held = [[row[shard]] for row in states] if a.whole else states
+            fields = _share_owned(a, [[flatten_fields(state) for state in row] for row in held])
+            sources |= {key: _Source(a, held, fields, position) for position, key in enumerate(keys) if key is not None}
+    stacks = []
+    for index, a in enumerate(new.assignments):
+        first = sources[next(key for key in a.stack.keys if key is not None)]
+        own = a.rule.reshard_state(first.states[0], first.assignment.stack, a.stack, select(params, index)[0])
+        if own:
+            stacks.append([own] * new.mesh.replicas)
+        else:
+            fields = _reshard_stack(a, first, sources, flatten_fields(initial[index]), new, seed, note)
+            stacks.append([[unflatten_fields(initial[index], one) for one in row] for row in fields])
+    return [[[stack[r][f] for stack in stacks] for f in range(new.mesh.shards)] for r in range(new.mesh.replicas)]
+
+
+def _list_keys(a: Assignment) -> list[tuple[str | None, ...]]:
+    """Return the names of a stack's entries: one tuple, or one per shard if the shards hold different matrices."""
+    keys, count = a.stack.keys, a.stack.count
+    return [keys[first : first + count] for first in range(0, len(keys), count)]
+
+
+def _share_owned(a: Assignment, states: Grid) -> Grid:
+    """Give every worker the entries of all owners, in the fields that are divided among them."""
+    for field in (field for field, layout in a.rule.describe_state().items() if layout == "owned"):
+        parts = select(states, field)
+        if a.stack.mesh.shards > 1:
+            wholes = [torch.cat(row) for row in parts]
+        else:
+            wholes = [torch.cat([row[0] for row in parts])] * len(parts)
+        states = [[{**state, field: whole} for state in row] for row, whole in zip(states, wholes, strict=True)]
+    return states
+
+
+def _reshard_stack(
+    a: Assignment,
+    first: _Source,
+    sources: dict[str, _Source],
+    initial: dict[str, Any],
+    model: Layout,
+    seed: int,
+    note: NoteFn,
+) -> Grid:
+    """Return each new worker's fields for the stack ``a``, whose first parameter comes from ``first``."""
+    rule, mesh = a.rule, a.stack.mesh
+    old, new = rule.orient(first.assignment.stack), rule.orient(a.stack)
+    check_fields(first.fields[0][0], initial, rule.name)
+    titles = {field: f"the {rule.name} state {field!r}" for field in initial}
+    layouts = _find_layouts(a, first, initial, titles)
+    constants = {
+        field: value if has_dims(value) else take_scalar(select(first.fields, field), titles[field])
+        for field, value in initial.items()
+        if field not in layouts
+    }
+    if old.turned != new.turned:
+        note(f"{rule.name} steps on the other side of some matrices (optimizer.left_side), so their bases start again")
+
+    def gather(source: _Source, field: str) -> list[Tensor]:
+        parts = select(select(source.fields, field), source.position)
+        return gather_tensor(layouts[field], parts, old.shape, mesh, titles[field], note)
+
+    gathered = {
+        key: {field: gather(sources[key], field) for field in layouts} for key in a.stack.keys if key is not None
+    }
+    grid: Grid = []
+    for replica in range(mesh.replicas):
+        wholes = {key: {field: x[replica] for field, x in fields.items()} for key, fields in gathered.items()}
+        wholes = rule.convert_states(wholes, old, new, seed)
+        row = [dict(constants) for _ in range(model.mesh.shards)]
+        for field, layout in layouts.items():
+            parts = {key: scatter_tensor(layout, fields[field], mesh, replica) for key, fields in wholes.items()}
+            dummy = torch.zeros_like(next(iter(parts.values()))[0])
+            for shard, state in enumerate(row):
+                keys, rank = (_list_keys(a)[shard], 0) if a.whole else (a.stack.keys, shard)
+                x = torch.stack([dummy if key is None else parts[key][rank] for key in keys])
+                state[field] = x.chunk(mesh.owners)[rank if mesh.shards > 1 else replica] if layout == "owned" else x
+        grid.append(row)
+    return grid
+
+
+def _find_layouts(
+    a: Assignment, source: _Source, initial: dict[str, Any], titles: dict[str, str]
+) -> dict[str, StateLayout]:
+    """Return the layout of each field with per-parameter state, as declared by the optimizer or implied by its shape.
+
+    Raises:
+        InputError: if the shapes on the two meshes match no layout.
+    """
+    old, new = a.rule.orient(source.assignment.stack), a.rule.orient(a.stack)
+    declared, layouts = a.rule.describe_state(), {}
+    for field, fresh in initial.items():
+        saved = source.fields[0][0][field]
+        # Unused fields are empty. One with no rows still has columns, whose number may have changed in training.
+        if not has_dims(fresh) or not saved.shape[-1]:
+            continue
+        stacked = (len(saved), len(fresh)) == (old.count, new.count)
+        if field in declared:
+            layouts[field] = declared[field]
+        elif (
+            stacked and old.turned == new.turned and (saved.shape[1:2], fresh.shape[1:2]) == ((old.rows,), (new.rows,))
+        ):
+            layouts[field] = "rows"
+        elif stacked and saved.shape[1:] == fresh.shape[1:] and (old.turned == new.turned or saved.ndim == 1):
+            layouts[field] = "shared"
+        else:
+            raise InputError(
+                f"{titles[field]} has the shape {tuple(saved.shape)} on the old mesh and {tuple(fresh.shape)} on the "
+                "new one, and the optimizer's describe_state() does not list it"
+            )
+    return layouts

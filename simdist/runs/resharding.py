@@ -1,0 +1,112 @@
+"""Conversion of a checkpoint's worker states for a run that resumes on another mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from simdist.compat.checkpoint_manifests import OLD_FORMATS
+from simdist.compat.checkpoint_states import upgrade_states
+from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock
+from simdist.engines.cohort.stacked_block import block_submesh
+from simdist.engines.engine import Engine, LocalEngine
+from simdist.errors import InputError
+from simdist.parallelism.resharding.cohorts import select_worker, stack_workers
+from simdist.parallelism.resharding.tensors import Grid
+from simdist.program import MeshShape
+from simdist.runs.builders import build_program, build_wiring
+
+if TYPE_CHECKING:
+    from simdist.results.io.checkpoints import Checkpoint
+    from simdist.scenario import Scenario
+    from simdist.schedules import Job
+    from simdist.schedules.schedule import Schedule
+
+
+def needs_resharding(checkpoint: Checkpoint, job: Job) -> bool:
+    """Return whether ``job`` distributes or stacks parameters differently from the run that wrote ``checkpoint``."""
+    saved = _build_saved_job(checkpoint, job)
+    return (saved.mesh, saved.batched) != (job.mesh, job.batched)
+
+
+def upgrade_on_saved_mesh(checkpoint: Checkpoint, scenario: Scenario, job: Job) -> tuple[Checkpoint, list[str]]:
+    """Return ``checkpoint`` with its worker states in the current format, and notes on reinitialized state."""
+    if checkpoint.format not in OLD_FORMATS:
+        return checkpoint, []
+    old = _build_saved_job(checkpoint, job)
+    stacked = SavedBlock.from_bytes(checkpoint.blocks[0][1]).form == "cohort"
+    build = LocalEngine.stacked if stacked else LocalEngine.inline
+    with build(build_program(scenario, old), old.mesh, build_wiring(scenario), scenario.seed) as engine:
+        parts, notes = upgrade_states(checkpoint, engine, old)
+    return replace(checkpoint, blocks=list(parts)), notes
+
+
+def reshard_checkpoint(
+    checkpoint: Checkpoint, engine: Engine, schedule: Schedule, job: Job
+) -> tuple[list[SerializedBlock], list[str]]:
+    """Return the worker states for the mesh of ``job``, and notes on state that was not carried over unchanged.
+
+    Args:
+        checkpoint: a checkpoint whose worker states are in the current format (:func:`upgrade_on_saved_mesh`).
+        engine: an engine that has started but not run a step. Its initial states serve as templates.
+
+    Raises:
+        InputError: if some state has no equivalent on the new mesh.
+    """
+    old = _build_saved_job(checkpoint, job)
+    notes: list[str] = []
+    try:
+        saved = _split_blocks((SavedBlock.from_bytes(data) for _, data in checkpoint.blocks), old.mesh)
+        blocks = [SavedBlock.from_bytes(data) for _, data in engine.save()]
+        states = schedule.reshard(old, job, saved, _split_blocks(blocks, job.mesh), notes.append)
+    except InputError as error:
+        before, after = (f"{mesh.replicas} replicas x {mesh.shards} shards" for mesh in (old.mesh, job.mesh))
+        raise InputError(
+            f"mesh: got {after} for the checkpoint {str(checkpoint.folder)!r}, which cannot be resharded: {error}. "
+            f"Nothing was changed; expected its mesh of {before}, or a new run"
+        ) from error
+    workers = [state for replica in states for state in replica]
+    return [_fill_block(block, workers, job.mesh) for block in blocks], list(dict.fromkeys(notes))
+
+
+def _build_saved_job(checkpoint: Checkpoint, job: Job) -> Job:
+    mesh = checkpoint.scenario["mesh"]
+    return replace(
+        job, mesh=MeshShape(mesh["replicas"], mesh["shards"]), batched=mesh.get("matrix_batches") is not None
+    )
+
+
+def _split_blocks(blocks: Iterable[SavedBlock], mesh: MeshShape) -> Grid:
+    """Return each worker's own state, whichever engine saved the ``blocks``."""
+    states: list[Any] = []
+    for block in blocks:
+        if block.form == "cohort":
+            shards = block_submesh(mesh, block.workers).shards
+            states += [select_worker(block.states[0], *divmod(i, shards)) for i in range(len(block.workers))]
+        else:
+            states += block.states
+    return _to_grid(states, mesh.shards)
+
+
+def _fill_block(initial: SavedBlock, workers: list[Any], mesh: MeshShape) -> SerializedBlock:
+    """Serialize the states of the workers of ``initial``, in its form."""
+    states = workers[initial.workers.start : initial.workers.stop]
+    if initial.form == "cohort":
+        states = [stack_workers(_to_grid(states, block_submesh(mesh, initial.workers).shards), initial.states[0])]
+    return SerializedBlock(initial.workers, replace(initial, states=_copy_tensors(states)).to_bytes())
+
+
+def _copy_tensors(state: Any) -> Any:
+    """Give each tensor its own contiguous storage, since resharding returns views and shares them between workers."""
+    if isinstance(state, dict):
+        return {key: _copy_tensors(item) for key, item in state.items()}
+    if isinstance(state, list):
+        return [_copy_tensors(item) for item in state]
+    return state.clone(memory_format=torch.contiguous_format) if isinstance(state, torch.Tensor) else state
+
+
+def _to_grid(states: list[Any], shards: int) -> Grid:
+    return [states[first : first + shards] for first in range(0, len(states), shards)]
