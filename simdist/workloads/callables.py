@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator
@@ -11,6 +12,7 @@ from simdist.errors import InputError, trap_exit
 from simdist.files.import_trust import check_import_allowed
 from simdist.registry import Registry, get_import_path, to_absolute_import_path
 from simdist.settings import Coerced
+from simdist.workloads.rng import seed_global_rngs
 
 
 def import_path_of(thing: Any) -> str:
@@ -73,3 +75,13 @@ def call_user_function(path: str, what: str, *args: Any) -> Any:
         raise
     except Exception as error:  # user code may raise anything
         raise InputError(f"{what} {path!r} raised {type(error).__name__}: {error}") from error
+
+
+@contextmanager
+def import_and_seed(path: str, what: str, key: str) -> Iterator[None]:
+    """Import the callable at ``path``, then seed the global RNGs from ``key`` for the duration of the context."""
+    # Importing a file may draw random numbers or set a seed, and happens here only in some processes, such as workers.
+    with seed_global_rngs(key):
+        resolve_callable(path, what)
+    with seed_global_rngs(key):
+        yield

@@ -20,7 +20,7 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import hugging_face
-from simdist.workloads.callables import CallablePath, call_user_function, resolve_callable
+from simdist.workloads.callables import CallablePath, call_user_function, import_and_seed, resolve_callable
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
 from simdist.workloads.data.windows import VALIDATION_BATCH
@@ -125,7 +125,7 @@ class ModuleWorkload(Workload):
         return self
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
-        with seed_global_rngs(f"{seed}/model"):
+        with import_and_seed(self.model, "model", f"{seed}/model"):
             module = call_user_function(self.model, "model")
         check_module(module, self.model, dtype)
         data = partial(
@@ -138,13 +138,13 @@ class ModuleWorkload(Workload):
             validation_batches=self.validation_batches,
         )
         # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
-        with seed_global_rngs("dataset"):
+        with import_and_seed(self.dataset, "dataset", "dataset"):
             dataset = call_user_function(self.dataset, "dataset")
         fraction = self.validation_fraction if self.validation is None else 0.0
         training = data(dataset, self.dataset, take=self.examples, validation_fraction=fraction)
         validation_data = None
         if self.validation is not None:
-            with seed_global_rngs("dataset"):
+            with import_and_seed(self.validation, "validation", "dataset"):
                 dataset = limit_iterable(
                     call_user_function(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH
                 )
