@@ -12,6 +12,7 @@ from typing import Any
 from simdist.compat.checkpoint_manifests import read_original_scenario
 from simdist.compat.scenario_comparison import _adopt, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
+from simdist.compat.transformers_runs import find_model_overrides, unpin_model
 from simdist.results.config_diff import flatten_config
 
 CORPUS_NOTE = (
@@ -29,7 +30,7 @@ def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]
     """
     original = read_original_scenario(run)
     if original is None:
-        return {}
+        return find_model_overrides(run, wanted)
     aligned, now = flatten_config(align_scenario(original, wanted, defaults=True)), flatten_config(wanted)
     return {
         key: value
@@ -46,7 +47,7 @@ def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) 
     aligned = copy.deepcopy(align_scenario(saved, wanted, defaults=True))
     if (original := read_original_scenario(run)) is not None:
         _adopt(aligned, original, [wanted], defaults=True)
-    return aligned
+    return unpin_model(aligned, wanted)
 
 
 def matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> bool:

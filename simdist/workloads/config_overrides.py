@@ -58,8 +58,15 @@ def constructor_keys(config: Any) -> set[str]:
     """
     file = Path(str(sys.modules[type(config).__module__].__file__))
     files = (file, file.with_name(file.name.replace("configuration_", "modeling_")))
-    source = "".join(path.read_text(encoding="utf-8") for path in files if path.is_file())
-    keys = set(re.findall(r'(?:getattr\((?:self\.)?config, |kwargs\.(?:pop|get)\()"(\w+)"', source))
+    constructor, model = (path.read_text(encoding="utf-8") if path.is_file() else "" for path in files)
+    keys = set(re.findall(r'kwargs\.(?:pop|get)\("(\w+)"', constructor))
+    # The same file may also hold the models of the sub-configurations, which read their own keys.
+    parts = list(iter_configs(config))[1:]
+    for key in re.findall(r'getattr\((?:self\.)?config, "(\w+)"', constructor + model):
+        if not any(hasattr(part, key) for part in parts):
+            keys.add(key)
+    if config.is_encoder_decoder:
+        keys.add("decoder_start_token_id")
     return keys | set(_ROPE_KEYS if hasattr(config, "rope_parameters") else ())
 
 

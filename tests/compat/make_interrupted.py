@@ -3,8 +3,8 @@
     mkdir OLD && git archive COMMIT simdist | tar -x -C OLD
     PYTHONPATH=OLD:. python tests/compat/make_interrupted.py tests/compat/fixtures/COMMIT/interrupted [CASE ...]
 
-Without cases, this writes every one that the version supports. Except for ``corpus``, gradients have no noise, so
-losses do not depend on how a version draws batches.
+Without cases, this writes every one that the version supports. Except in the cases on text, gradients have no
+noise, so losses do not depend on how a version draws batches.
 """
 
 import importlib
@@ -48,6 +48,18 @@ MODULE = {"name": "module", "batch": 2, "validation_batches": 1} | {
     key: f"tests.compat.reordered_model:{name}"
     for key, name in {"model": "Model", "loss": "compute_loss", "dataset": "make_dataset"}.items()
 }
+LANGUAGE_MODEL = {"name": "transformers", "context": 4, "batch": 2, "validation_batches": 1, "corpus": TEXT["corpus"]}
+GPT_NEOX = LANGUAGE_MODEL | {
+    "model": "gpt_neox",
+    "config": {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 2}
+    | {"initializer_range": 0.5, "tie_word_embeddings": True},
+    "split": {"*query_key_value.weight": 3},
+}
+BART = LANGUAGE_MODEL | {
+    "model": "bart",
+    "config": {"d_model": 4, "decoder_layers": 1, "decoder_attention_heads": 1, "decoder_ffn_dim": 4}
+    | {"max_position_embeddings": 4, "dropout": 0.0},
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -68,6 +80,8 @@ CASES = {
         for name in ("adamw", "muon")
     },
     "corpus": {"workload": TEXT, "mesh": {"replicas": 1}},
+    "gpt_neox": {"workload": GPT_NEOX, "optimizer": {"name": "muon", "lr": 0.1}, "mesh": {"replicas": 1}},
+    "bart": {"workload": BART, "mesh": {"replicas": 1}},
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "gossip": {"schedule": {"name": "gossip"}},
@@ -104,6 +118,8 @@ def write_case(folder, settings):
     (folder / "losses.json").write_text(json.dumps(losses) + "\n")
     summary = folder / "summary.json"
     summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
+    for path in (*folder.rglob("*.json"), folder / "scenario.yaml"):
+        path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:"))
     for name in ("trace.json", ".lock"):
         (folder / name).unlink(missing_ok=True)
 

@@ -163,7 +163,7 @@ def test_a_saved_model_goes_on_from_its_weights_in_its_own_tokens(corpus: str, t
     ("changes", "told"),
     [
         ({"model": "gtp2"}, "Did you mean 'gpt2'"),
-        ({"model": "t5", "config": {}}, r"'t5'.*causal"),
+        ({"model": "vit", "config": {}}, r"'vit'.*workload\.name: module"),
         ({"model": "bert", "config": LLAMA | {"num_key_value_heads": 4}}, "got 'num_key_value_heads'"),
         (
             {
