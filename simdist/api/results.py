@@ -90,15 +90,17 @@ class Run:
 
     @property
     def parameters(self) -> Mapping[str, Tensor]:
-        """The final model parameters, by name.
+        """The final model's state dict: its parameters and buffers under its own names and shapes.
 
         Raises:
             InputError: if another process ran the training and the folder has no final parameters.
         """
         if self._parameters is None:
+            from simdist.runs.final_model import load_saved_model
             from simdist.runs.final_parameters import load_final_parameters
 
-            self._parameters = load_final_parameters(self._training_folder, self.scenario)
+            folder = self._training_folder
+            self._parameters = load_saved_model(folder) or load_final_parameters(folder, self.scenario)
         return self._parameters
 
     @property

@@ -98,13 +98,14 @@ def resume(
 ) -> Run:
     """Resume an interrupted, stopped or failed run, or extend a finished one.
 
-    On the same kind of processor, the result is bitwise identical to an uninterrupted run.
+    On the same mesh and kind of processor, the result is bitwise identical to an uninterrupted run.
 
     Args:
         run: the run or its folder.
         steps: the new total number of steps.
         settings: overrides by dotted key. Only keys that do not affect the completed steps are allowed: execution
             settings (``engine``, ``checkpoint``) and timing settings (``network``, ``compute``, ``overlap``).
+            ``mesh``, ``workload.batch`` and ``accumulate`` may also change if the global batch size stays the same.
         on_step, track, progress, ray_address, trust: see :func:`run`.
 
     Raises:

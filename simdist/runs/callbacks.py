@@ -25,7 +25,7 @@ class RunCallbacks:
 
     Attributes:
         on_step: called after each step, before the next step starts.
-        on_end: called with the final parameters, keyed by name.
+        on_end: called with the final model's state dict.
         track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
     """
 

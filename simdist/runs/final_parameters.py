@@ -1,4 +1,4 @@
-"""Loading a finished run's final parameters from its checkpoint."""
+"""Loading a finished run's final model from its checkpoint."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.compat.checkpoint_states import upgrade_states
+from simdist.compat.transformers_runs import find_model_overrides
 from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.final_model import to_state_dict
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.overrides import override
 
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
-    """Return a run's exact final parameters by name, loaded from the checkpoint of its last step.
+    """Return the state dict of a run's final model, loaded from the checkpoint of its last step.
 
     Args:
         scenario: the scenario of the run in ``folder``.
@@ -38,13 +40,14 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
             )
         )
         raise InputError(
-            f"got {str(folder)!r}, which has no saved parameters for its last step {steps}; expected {remedy}. The "
-            "parameters are still available in the process that ran it"
+            f"got {str(folder)!r}, which has no saved parameters for its last step {steps}; expected "
+            f"checkpoint.save_model=true, or {remedy}. The parameters are still available in the process that ran it"
         )
+    scenario = override(scenario, find_model_overrides(folder, scenario.to_dict()))
     if not scenario.engine.stacked:  # states are saved per worker, so the inline engine can load them
         scenario = override(scenario, {"engine.name": "inline"})
     job = build_job(scenario, build_task(scenario))
     with build_engine(scenario, job) as engine:
         parts, _ = upgrade_states(checkpoint, engine, job)
         engine.restore(parts, checkpoint.step)
-        return engine.parameters()
+        return to_state_dict(job.task, engine.parameters())

@@ -22,6 +22,7 @@ from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.event.driver import run_events
 from simdist.runs.failure_handling import save_on_failure
+from simdist.runs.final_model import export_final_model
 from simdist.runs.lockstep.driver import run_lockstep
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
@@ -111,12 +112,17 @@ def execute_run(
             save_on_failure(session, give_back),
             trap_exit(ProgramError),  # user code, such as a custom topology, also runs in this process
         ):
-            params, peak = train(session, ray_address)
+            values, peak = train(session, ray_address)
+            params = model = None
+            if values is not None:
+                params, model = export_final_model(session, values)
             summary = session.save("stopped" if session.stopped else "done", params, peak)
-            if params is not None:
-                hooks.on_end(params)
+            if model is not None:
+                hooks.on_end(model)
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free)
+        if "saved_model" in summary:
+            bar.log(f"the model is saved in {shown(recorder.folder / summary['saved_model'])}")
         bar.log(f"`{format_command('report', shown(recorder.folder))}` plots the results")
     return recorder.folder
 

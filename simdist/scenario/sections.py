@@ -159,7 +159,7 @@ class DiagnosticsSettings(Settings):
 
 
 class CheckpointSettings(Settings):
-    """When to write checkpoints to the run folder for ``simdist resume``.
+    """When to write checkpoints to the run folder for ``simdist resume``, and whether to save the final model.
 
     An interrupted run (Ctrl-C, SIGTERM) always writes one. Checkpointing does not affect numerical results.
 
@@ -167,8 +167,11 @@ class CheckpointSettings(Settings):
         every: number of steps between checkpoints. Null disables step-based checkpoints.
         every_seconds: wall-clock seconds between checkpoints. Null disables time-based checkpoints.
         keep: number of most recent checkpoints to keep.
+        save_model: whether to save the final model in ``RUN/model`` as safetensors. Null saves it for the workloads
+            ``transformers`` and ``module``, but not for the built-in models. Tuning trials never save it.
     """
 
     every: PositiveInt | None = None
     every_seconds: Seconds | None = 600.0
     keep: PositiveInt = 2
+    save_model: bool | None = None

@@ -43,8 +43,8 @@ from simdist.studies.search import CoordinateSearch, RunLosses, SearchResult, Tu
 from simdist.studies.settings import Metric, TuningSettings
 
 TUNING_RESULT_FILE = "tuning.json"
-#: Overrides for all trials: only the final loss matters, so intermediate evaluations are skipped.
-TRIAL_OVERRIDES = {"evaluation.every": 0}
+#: Overrides for all trials: only the final loss matters, so intermediate evaluations and the model are skipped.
+TRIAL_OVERRIDES = {"evaluation.every": 0, "checkpoint.save_model": False}
 
 
 @dataclass(frozen=True)
