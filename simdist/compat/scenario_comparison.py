@@ -70,6 +70,7 @@ _ADDED_BY_CHOICE: dict[str, dict[str, Any]] = {
 _RECENT: dict[str, dict[str, Any]] = {
     "": {"clip_grad_scope": "global"},
     "lr_schedule": {"decay_fraction": None},
+    "engine": {"deterministic": False},
 }
 
 #: choice or section -> key -> (default of format 1, current default)
