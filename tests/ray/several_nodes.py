@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import ray
 
+from simdist.ray.embedded import bind_to_loopback
 from simdist.ray.isolation import disable_api_server
 
 #: Object store size in bytes. It is small because each node allocates it in /dev/shm.
 STORE = 100 * 2**20
 
 SETTINGS = {
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # loopback only, as simdist's embedded Ray
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_raylet_start_wait_time_s": "120",
 }
@@ -28,7 +28,7 @@ def cluster_of(*cpus: int) -> Iterator[Any]:
 
     assert not ray.is_initialized()
     head = {"num_cpus": 0, "object_store_memory": STORE, "include_dashboard": False}
-    with pytest.MonkeyPatch.context() as patch, disable_api_server():
+    with pytest.MonkeyPatch.context() as patch, bind_to_loopback(), disable_api_server():
         for name, value in SETTINGS.items():
             patch.setenv(name, value)
         cluster = Cluster(initialize_head=True, head_node_args=head)

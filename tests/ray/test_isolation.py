@@ -56,7 +56,7 @@ with contextlib.ExitStack() as stack:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["embedded", pytest.param("cluster", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["embedded", "cluster"])
 def test_local_ray_contacts_no_host_and_leaves_home_empty(kind, tmp_path):
     site, home, work = (tmp_path / name for name in ("site", "home", "work"))
     for folder in (site, home, work):

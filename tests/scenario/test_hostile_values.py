@@ -56,6 +56,7 @@ def test_every_key_takes_a_value_or_refuses_it(scenario: str, keys: list[str], v
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")  # valid settings without an effect only warn
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_check_answers_whatever_is_typed(call: Call, scenario: str, keys: list[str], data: st.DataObject) -> None:
