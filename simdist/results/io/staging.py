@@ -16,6 +16,7 @@ from typing import Literal
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.files.remote import check_ownership, claim_url, get_basename, is_url, pull, push, push_file, take_ownership
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
+from simdist.results.io.model_files import WEIGHTS_PATH
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Summary, read_json
 from simdist.url_redaction import redact
@@ -156,7 +157,7 @@ def open_results(
     Args:
         where: a folder or a URL.
         tell: callback for messages to the user.
-        checkpoints: also download checkpoints, and mirror local deletions to the URL.
+        checkpoints: also download checkpoints and model weights, and mirror local deletions to the URL.
 
     Raises:
         InputError: if the URL is unreadable or empty.
@@ -166,8 +167,11 @@ def open_results(
         yield OutputLocation(Path(where))
         return
 
+    def holds_weights(name: str) -> bool:
+        return "checkpoints" in name.split("/") or f"/{name}".endswith(f"/{WEIGHTS_PATH}")
+
     def prepare(folder: Path) -> None:
-        pull(where, folder, lambda name: checkpoints or "checkpoints" not in name.split("/"))
+        pull(where, folder, lambda name: checkpoints or not holds_weights(name))
         if checkpoints:  # the run will be resumed, so become the URL's writer
             take_ownership(where)
 
