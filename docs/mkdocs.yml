@@ -50,6 +50,7 @@ nav:
   - Guides:
       - docs/python.md
       - docs/how_to/workload.md
+      - docs/how_to/fine_tuning.md
       - docs/torch_optimizers.md
       - docs/studies.md
       - docs/reports.md

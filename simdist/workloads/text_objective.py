@@ -33,6 +33,8 @@ class TextObjective:
 
     def __init__(self, model: Any, name: str, context: int) -> None:
         self._has_encoder = bool(model.config.is_encoder_decoder)
+        if getattr(model, "loss_type", "") is None:
+            model.loss_type = "ForCausalLM"  # what transformers falls back to, with a warning, for GPT-2
         parameters = inspect.signature(model.forward).parameters
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         self._takes_shift_labels = takes_any or "shift_labels" in parameters

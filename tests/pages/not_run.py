@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+#: This guide downloads a model, and its blocks depend on each other, so ``test_fine_tuning.py`` runs it as a whole.
+FINE_TUNING = "docs/how_to/fine_tuning.md"
 #: Maps a command prefix to the reason for skipping it.
 NOT_RUN = {
     "make": "CI runs each by itself (.ci/run), or it takes an hour",

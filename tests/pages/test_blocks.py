@@ -29,7 +29,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
-from tests.pages.not_run import NOT_RUN, reason
+from tests.pages.not_run import FINE_TUNING, NOT_RUN, reason
 from tests.pages.workspace import SHOWN, key_of, populate
 
 KINDS = (*SHELLS, "python", "yaml", "text")
@@ -196,7 +196,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     [
         pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
-        if block.language == "python"
+        if block.language == "python" and block.page != FINE_TUNING
     ],
 )
 def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.pages.blocks import BLOCKS, ROOT, SHELLS, Block, blocks_of, commands
-from tests.pages.not_run import reason
+from tests.pages.not_run import FINE_TUNING, reason
 from tests.pages.workspace import SHOWN, key_of, populate
 from tests.runs.resumed_runs import Call, call
 
@@ -46,7 +46,7 @@ def run(block: Block, call: Call) -> str:
     return printed
 
 
-@pytest.mark.parametrize("page", GUIDES)
+@pytest.mark.parametrize("page", [page for page in GUIDES if page != FINE_TUNING])
 def test_the_commands_of_a_page_run(page: str, call: Call, tmp_path: Path) -> None:
     populate(tmp_path, page)
     for block in blocks_of(page):
