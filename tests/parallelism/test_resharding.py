@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import cycle
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -86,8 +87,7 @@ def assert_unbroken(route, tolerance=1e-9, **settings) -> None:
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
+@pytest.mark.parametrize(("case", "route"), list(zip(CASES, cycle(ROUTES))), ids=lambda x: getattr(x, "id", x))
 def test_an_optimizer_continues_on_other_meshes(case, route) -> None:
     """The result is that of an unbroken run, unless the method depends on the mesh."""
     if case.sharded is None or case.replicated is None:

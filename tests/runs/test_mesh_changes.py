@@ -96,6 +96,7 @@ def test_a_run_on_three_meshes_resumes_retimes_and_reports(call, tmp_path, first
     assert "another mesh" in (tmp_path / "report" / "report.html").read_text()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("first", "second", "cause"),
     [

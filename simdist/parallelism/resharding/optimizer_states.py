@@ -37,7 +37,7 @@ def reshard_optimizer_states(
     Raises:
         InputError: if a state cannot be resharded.
     """
-    sources = {}
+    sources: dict[str, _Source] = {}
     for index, a in enumerate(old.assignments):
         states = select(saved, index)
         for shard, keys in enumerate(_list_keys(a)):

@@ -64,10 +64,8 @@ class LockstepRecord:
         session, changes = self.session, [*recorded.program.mesh_changes, *([change] if change else [])]
         self.program.mesh_changes = changes
         if changes:
-            meshes = [
-                (one, build_step_simulator(one)) for one in list_former_conditions(changes, session.scenario.to_dict())
-            ]
-            meshes.append(self._mesh)
+            former = list_former_conditions(changes, session.scenario.to_dict())
+            meshes = [*((one, build_step_simulator(one)) for one in former), self._mesh]
             self._mesh = (first, pricer) = meshes[0]
             self._next_meshes = {one.after_step: mesh for one, mesh in zip(changes, meshes[1:], strict=True)}
             self.clock.change_mesh(pricer)
