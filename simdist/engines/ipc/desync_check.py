@@ -56,14 +56,14 @@ class WaveHeader:
             return
         step, wave, _ = _HEADER.unpack(theirs)
         if (step, wave) == (self.step, self.wave):
-            remote = "request something else at that point"
+            remote = "requested something else at that point"
         elif wave == END_OF_STEP:
-            remote = f"have ended step {step}"
+            remote = f"ended step {step}"
         else:
-            remote = f"are at request {wave + 1} of step {step}"
-        local = f"have ended step {self.step}"
+            remote = f"reached request {wave + 1} of step {step}"
+        local = f"ended step {self.step}"
         if self.wave != END_OF_STEP:
-            local = f"issue [{'; '.join(self.asked)}] as request {self.wave + 1} of step {self.step}"
+            local = f"issued [{'; '.join(self.asked)}] as request {self.wave + 1} of step {self.step}"
         raise ProgramError(
             f"workers of a lockstep program must issue the same requests: {_named(workers)} {local}, while "
             f"{_named(others)} {remote}. Expected one sequence of collectives for all workers; workers that differ "

@@ -71,7 +71,7 @@ def test_blocks_that_agree_finish() -> None:
             ["a", "b"],
             ["a"],
             r"\[.*b'.*\].*request 2 .*step 1.*2 to 3 .*ended step 1",
-            "have ended",
+            "ended step 1",
         ),
         (
             ["a"],
