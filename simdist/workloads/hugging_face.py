@@ -64,12 +64,12 @@ def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_byte
             f"distilbert/distilgpt2, or a folder, such as ./mine.{suggest(str(kind), library.CONFIG_MAPPING)}"
         )
     loaded = None if is_architecture(name) else _load(library.AutoConfig.from_pretrained, name, revision)
-    changes = copy.deepcopy(dict(changes))  # transformers modifies nested values
+    copied = copy.deepcopy(dict(changes))  # transformers modifies nested values
     try:
         if loaded is None:
-            config = _configure_architecture(name, changes, on_bytes)
+            config = _configure_architecture(name, copied, on_bytes)
         else:
-            config = _override_saved_config(name, loaded, saved, changes)
+            config = _override_saved_config(name, loaded, saved, copied)
         # Reject now what transformers would refuse to save after training.
         getattr(config, "validate", lambda: None)()
     except InputError:
