@@ -82,7 +82,7 @@ METHODS = {
     "mixed precision": {"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}},
 }
 
-#: Starting actors costs more than training, so each run on Ray covers both an optimizer and a codec.
+#: To save time, each run on Ray covers both an optimizer and a codec.
 RAY_METHODS = {
     **{
         ", ".join(filter(None, names)): {**OPTIMIZERS.get(names[0], {}), **CODECS.get(names[1], {})}

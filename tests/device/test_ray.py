@@ -1,0 +1,76 @@
+"""A driver that does not use the device trains on Ray actors that do."""
+
+import time
+from functools import partial
+
+import pytest
+
+from simdist.ray.tasks import FolderJob, run_folder_jobs
+from tests.device import user_code
+from tests.device.cases import METHODS, RAY_METHODS, is_uniform
+from tests.device.driver import start_ray, stop_actors, stop_ray
+from tests.device.process import start_process
+from tests.device.training import resume, train
+
+pytestmark = pytest.mark.slow
+
+ON_RAY = {"name": "ray", "actors": 2}
+
+_INSPECTING = f"{user_code.__file__}:Inspecting"
+CASES = {
+    **RAY_METHODS,
+    # These fail unless the actors use the device and deterministic kernels.
+    **{
+        f"inspected {name}": {
+            "mesh": {"replicas": 2},
+            "schedule": {"name": name},
+            "wire": {"grads": _INSPECTING, "params": _INSPECTING},
+        }
+        for name in ("every_step", "gossip")
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def on_driver(uses_stand_in):
+    """A function that calls ``function(*args, **kwargs)`` in a process that is connected to a Ray with GPUs."""
+    with start_process() as call:
+        call(start_ray, uses_stand_in)
+        yield call
+        assert not call(stop_ray), "a driver must not need a GPU"
+
+
+def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_path):
+    changes = METHODS["optimizer torch.optim:AdamW"]
+    whole = on_driver(train, changes, tmp_path / "run", **ON_RAY, block="stacked")
+    whole.assert_close(on_device(train, changes))
+    on_driver(stop_actors)
+    assert on_driver(resume, tmp_path / "run") == whole
+
+
+# Cases with the same kind of actor are adjacent, so that they share processes.
+@pytest.mark.parametrize("name", sorted(CASES, key=lambda name: not is_uniform(CASES[name])))
+def test_a_method_trains_and_resumes_with_the_bits_of_inline(on_device, on_driver, tmp_path, name):
+    inline = on_device(train, CASES[name])
+    assert on_driver(train, CASES[name], tmp_path / "run", **ON_RAY) == inline
+    assert on_driver(resume, tmp_path / "run") == inline
+
+
+def wait_for_others(count, folder):
+    folder.mkdir()
+    deadline = time.monotonic() + 120
+    while len([*folder.parent.iterdir()]) < count:
+        if time.monotonic() > deadline:
+            return "the other tasks have not started"
+        time.sleep(0.05)
+    return ""
+
+
+def run_together(count, folder):
+    jobs = [FolderJob(str(index), partial(wait_for_others, count), cuda=True) for index in range(count)]
+    return [error for _, error in run_folder_jobs(jobs, folder, count, print, here=True)]
+
+
+def test_three_sweep_points_run_at_once_on_two_gpus(on_driver, tmp_path):
+    on_driver(stop_actors)
+    assert on_driver(run_together, 3, tmp_path) == [""] * 3
