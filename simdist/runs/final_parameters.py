@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
+
 from simdist.compat.checkpoint_states import upgrade_states
 from simdist.compat.transformers_runs import find_model_overrides
 from simdist.errors import InputError
@@ -46,6 +48,8 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
     scenario = override(scenario, find_model_overrides(folder, scenario.to_dict()))
     if not scenario.engine.stacked:  # states are saved per worker, so the inline engine can load them
         scenario = override(scenario, {"engine.name": "inline"})
+    if not torch.cuda.is_available():  # a GPU run's checkpoint also loads on the CPU
+        scenario = override(scenario, {"engine.device": "cpu"})
     job = build_job(scenario, build_task(scenario))
     with build_engine(scenario, job) as engine:
         parts, _ = upgrade_states(checkpoint, engine, job)

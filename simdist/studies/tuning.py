@@ -107,7 +107,7 @@ def build_candidates(
             over = tuning.grids(label)
             # Apply the first grid values too: a required key such as the learning rate may be set only by a grid.
             scenario = override(base, {**keys, **{key: values[0] for key, values in over.items()}, LABEL: label})
-            task = build_task(scenario)
+            task = build_task(scenario, hosts_workers=False)
             scenario.schedule.program(build_job(scenario, task))
             grids = {}
             for key, values in over.items():
