@@ -19,7 +19,7 @@ def main() -> None:
         parser.add_argument(f"--{name}", type=int, required=True)
     args = parser.parse_args()
     config = AutoConfig.for_model("gpt2", **args.config)
-    model = AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
+    model = AutoModelForCausalLM.from_config(config)
     hidden = {name: x for name, x in model.named_parameters() if x.ndim == 2 and ".h." in name}
     others = [x for name, x in model.named_parameters() if name not in hidden]
     optimizer = DenseOrthDion(hidden, others, args.rank, lr=1e-3)
