@@ -135,9 +135,12 @@ def measure(
         if given.rounds is not None:
             case = dataclasses.replace(case, rounds=given.rounds)
         measured[name] = entry_of(case, sampler, console)
+        described = before["machine"] if before is not None and kept else machine()
+        if described != machine():  # The kept cases were measured elsewhere.
+            measured[name]["machine"] = machine()
         # Keep the case order independent of the measurement order.
         merged = {name: (kept | measured)[name] for name in all_cases(size) if name in kept | measured}
-        results = {"quick": size.quick, "machine": machine(), "cases": merged}
+        results = {"quick": size.quick, "machine": described, "cases": merged}
         save(folder, results)
     return results
 

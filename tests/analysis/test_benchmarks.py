@@ -142,7 +142,7 @@ def test_a_tuned_side_gets_what_its_choice_prints_and_asks_once(tmp_path: Path) 
 def test_every_case_of_the_issue_is_there_and_says_what_its_sides_do() -> None:
     targets = {q.what: q.limit for case in all_cases(FULL).values() for q in case.questions if q.limit is not None}
     limits = sorted(targets.values())
-    assert limits == sorted([1.15, 1.35, 1.3, 1.5, 2.0, 1.5e9, 1.5e9, 1.5e9, 0.05, 0.05, 2.0, 1.0, 1.0, 1.25]), targets
+    assert limits == [0.05, 0.05, 1.0, 1.0, 1.15, 1.25, 1.3, 1.35, *[1.5] * 5, 2.0, 2.0, *[1.5e9] * 3], targets
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
             names = [side.name for side in case.sides]
@@ -256,8 +256,9 @@ def test_wrong_arguments_are_answered_in_a_sentence(arguments: list[str], says: 
 @pytest.mark.slow
 def test_one_case_is_measured_and_saved_and_the_others_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With sides that do nothing; the real ones run in the test below."""
+    other = {**measuring.machine(), "processor": "another"}
     (tmp_path / "results.json").write_text(
-        json.dumps({"quick": True, "machine": {}, "cases": {"gpu": {"says": "", "skipped": "of before"}}})
+        json.dumps({"quick": True, "machine": other, "cases": {"gpu": {"says": "", "skipped": "of before"}}})
     )
     sides = [script(name, said(step_seconds=[9.0, 9.0, time], peak_rss_bytes=10**9)) for name, time in SIDES.items()]
     question = Question("own over base", step_ratio("own", "base"), "x", 1.5)
@@ -270,6 +271,7 @@ def test_one_case_is_measured_and_saved_and_the_others_stay(tmp_path: Path, monk
     assert len(entry["rounds"]) == 1
     assert [finding["median"] for finding in entry["findings"]] == [1.2]
     assert entry["date"]
+    assert (results["machine"], entry["machine"]) == (other, measuring.machine())
     assert (tmp_path / "overhead.png").exists()
 
 
