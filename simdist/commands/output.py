@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import io
 import traceback
@@ -76,6 +77,9 @@ def report_error(error: BaseException) -> int:
     if isinstance(error, SimdistError):
         typer.echo(f"Error: {_shorten(str(error))}", err=True)
         return error.exit_status
+    if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
+        typer.echo(f"Error: got the path {_shorten(repr(error.filename))}; expected a shorter file name", err=True)
+        return InputError.exit_status
     from pydantic import ValidationError
 
     if isinstance(error, ValidationError):

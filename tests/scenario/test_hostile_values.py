@@ -70,6 +70,11 @@ def test_check_answers_whatever_is_typed(call: Call, scenario: str, keys: list[s
     assert "internal error" not in message
 
 
+@pytest.mark.parametrize("key", ["compute.profile", "network.trace.path"])
+def test_overlong_file_name_is_an_input_error(call: Call, scenario: str, key: str) -> None:
+    expect(call("check", scenario, f"--set={key}={'x' * 300}"), "xxx")
+
+
 LAUGHS = "a: &a [x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 9)}]\n" for before, name in zip("abcdefgh", "bcdefghi", strict=True)
 )
