@@ -30,10 +30,10 @@ def choose_cases(cases: Sequence[tuple[Hashable, ...]], limit: int | None = None
 
 
 def mark_unsampled_as_slow(items: Sequence[pytest.Item]) -> None:
-    """Mark the cases outside each test's sample as slow."""
+    """Mark the cases outside each test's sample as slow. Cases that need a GPU or root are in neither suite."""
     tests = defaultdict(list)
     for item in items:
-        if hasattr(item, "callspec") and not item.get_closest_marker("slow"):
+        if hasattr(item, "callspec") and not any(map(item.get_closest_marker, ("slow", "gpu", "root"))):
             tests[item.nodeid.partition("[")[0]].append(item)
     for cases in tests.values():
         marker = cases[0].get_closest_marker("sample")
