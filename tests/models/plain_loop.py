@@ -79,3 +79,9 @@ def plain_loop(
     shapes = {name: x.shape for name, x in task.initial().items()}
     params = {name: found[name].detach().reshape(shape) for name, shape in shapes.items()}
     return params, losses, {name: x.detach() for name, x in first.named_buffers()}
+
+
+def drop_buffers(values: dict[str, Tensor], task: Task) -> dict[str, Tensor]:
+    """Return only the parameters among the final values of an engine."""
+    names = {spec.name for unit in task.units for spec in unit.params}
+    return {name: x for name, x in values.items() if name in names}

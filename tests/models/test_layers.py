@@ -58,7 +58,7 @@ def test_a_layer_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int
         ours = [float(outcome.report["train_loss"] or 0.0) for outcome in running.steps(1, chosen.steps)]
         found = running.parameters()
     assert ours == pytest.approx(losses, abs=1e-10)
-    assert found.keys() == params.keys()
+    assert found.keys() == params.keys() | task.buffers().keys()
     for key, x in params.items():
         torch.testing.assert_close(found[key], x, rtol=0, atol=1e-9)
     assert len(task.buffers()) == LAYERS[name].buffers

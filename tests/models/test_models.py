@@ -18,7 +18,7 @@ from simdist.scenario import Scenario
 from simdist.workloads.user_module import ModuleTask
 from simdist.workloads.workload import Task
 from tests.models.catalogue import MODELS, Model
-from tests.models.plain_loop import plain_loop
+from tests.models.plain_loop import drop_buffers, plain_loop
 from tests.parallelism.real_fsdp import Seen, fake_processes, train
 from tests.ray.test_engine import give_the_same_bits
 
@@ -52,7 +52,7 @@ class Run:
                 self.losses.append(float(outcome.report["train_loss"] or 0.0))
                 self.val_loss = float(outcome.report["val_loss"] or 0.0)
             self.states = getattr(engine, "states", [])
-            self.params = engine.parameters()
+            self.params = drop_buffers(engine.parameters(), self.task)
         table = ledger.columns()
         rows = zip(table["step"], table["op"], table["group_size"], table["payload_bytes"], strict=True)
         last = [row[1:] for row in rows if row[0] == scenario.steps]

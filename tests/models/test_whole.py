@@ -51,7 +51,7 @@ def as_the_plain_loop(model: str, mesh: tuple[int, int], **changes: Any) -> None
             ours = [float(outcome.report["train_loss"] or 0.0) for outcome in running.steps(1, chosen.steps)]
             found = running.parameters()
         assert ours == pytest.approx(losses, abs=1e-10)
-        assert found.keys() == params.keys()
+        assert found.keys() == params.keys() | task.buffers().keys()
         for key, x in params.items():
             torch.testing.assert_close(found[key], x, rtol=0, atol=1e-10)
 

@@ -18,7 +18,7 @@ from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.models.catalogue import MODELS
-from tests.models.plain_loop import plain_loop
+from tests.models.plain_loop import drop_buffers, plain_loop
 from tests.parallelism.real_fsdp import Seen, fake_processes, train
 
 GPT = {"name": "byte_gpt", "width": 16, "depth": 2, "heads": 2, "context": 12, "batch": 2, "validation_batches": 1}
@@ -55,7 +55,7 @@ class Trained:
             for outcome in engine.steps(1, chosen.steps):
                 self.reports.append(outcome.report)
                 self.ops.append(outcome.ops)
-                self.after.append(engine.parameters())
+                self.after.append(drop_buffers(engine.parameters(), task))
         self.params = self.after[-1]
         self.task, self.scenario = task, chosen
 

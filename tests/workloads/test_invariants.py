@@ -114,7 +114,8 @@ def test_float32_and_float64_start_from_the_same_numbers(workload: Workload, tas
         assert torch.equal(value.double(), task.initial()[name])
     loss = single.loss(single.initial(), single.batch(0, 0))
     assert loss.dtype == torch.float32
-    torch.testing.assert_close(loss.double(), task.loss(task.initial(), task.batch(0, 0)), rtol=1e-4, atol=1e-5)
+    expected = task.loss(task.initial(), task.batch(0, 0))
+    torch.testing.assert_close(loss.double(), expected.double(), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.sample(5)
@@ -176,12 +177,13 @@ def test_gradient_is_the_slope_of_the_loss(task: Task) -> None:
     ).gradients
     batch = micro.data
     draws = torch.Generator().manual_seed(3)
+    # transformers computes its loss in float32 even for a float64 model.
+    h, rtol, atol = (1e-6, 1e-4, 1e-7) if task.loss(params, batch).dtype == torch.float64 else (5e-4, 2e-2, 2e-3)
     for name, value in params.items():
         direction = torch.randn(value.shape, generator=draws, dtype=torch.float64)
-        h = 1e-6
         up, down = ({**params, name: value + s * h * direction} for s in (1, -1))
         slope = (task.loss(up, batch) - task.loss(down, batch)) / (2 * h)
-        torch.testing.assert_close((grads[name] * direction).sum(), slope, rtol=1e-4, atol=1e-7)
+        torch.testing.assert_close((grads[name] * direction).sum(), slope.double(), rtol=rtol, atol=atol)
 
 
 @pytest.mark.sample(11)
