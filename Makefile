@@ -13,10 +13,11 @@ SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do ca
 # Keep the order from tests/conftest.py, which starts long files first to balance the processes.
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
-# `make test-lowest` has its own environment. LOWEST_TESTS selects its tests.
+# `make test-lowest` has its own environment. LOWEST_TESTS selects its tests; the ignored files name operators and
+# optimizers that the oldest versions lack.
 LOWEST := build/lowest
 LOWEST_TESTS ?= tests/api tests/commands tests/files tests/results tests/scenario tests/tracking tests/workloads \
-	tests/ray/test_engine.py
+	tests/ray/test_engine.py --ignore-glob='*/test_flops_*.py' --ignore=tests/scenario/test_torch_optimizer_scenarios.py
 
 # One thread per process: the processes share few cores, and sums must not depend on the thread count.
 export OMP_NUM_THREADS ?= 1
