@@ -59,7 +59,7 @@ def _serve(connection):
         except InputError as error:
             traceback.print_exc()
             connection.send((None, InputError(str(error))))
-        except Exception:
+        except Exception:  # the parent re-raises it in the test
             connection.send((None, RuntimeError(traceback.format_exc())))
 
 
