@@ -962,7 +962,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     },
     "simdist.runs.estimate.steps": {
         "PlannedSteps": "StepEstimates",
-        "of_each": "estimate_per_worker_steps",
+        "of_each": "simdist.runs.estimate.per_worker:estimate_per_worker_steps",
         "of_one_for_all": "estimate_uniform_steps",
         "shapes_suffice": "translate_meta_errors",
     },

@@ -23,12 +23,8 @@ from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.estimate.memory import PeakMemory, estimate_memory
-from simdist.runs.estimate.steps import (
-    StepSeconds,
-    estimate_per_worker_steps,
-    estimate_uniform_steps,
-    translate_meta_errors,
-)
+from simdist.runs.estimate.per_worker import estimate_per_worker_steps
+from simdist.runs.estimate.steps import StepSeconds, estimate_uniform_steps, translate_meta_errors
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.scenario.size_limits import check_size

@@ -1,7 +1,7 @@
 """Step estimates from running worker programs on meta tensors against the simulated clock.
 
-If all workers issue the same operations (a *uniform* schedule), one worker represents them all. Otherwise, every
-worker's program is run. A *wave* is a batch of operations that a worker requests together.
+If all workers issue the same operations (a *uniform* schedule), one worker represents them all. Otherwise, see
+:mod:`simdist.runs.estimate.per_worker`. A *wave* is a batch of operations that a worker requests together.
 """
 
 from __future__ import annotations
@@ -16,25 +16,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
-from simdist.communication.event_log import EventLog
+from simdist.communication.descriptors import StepOps
 from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
-from simdist.engines.event.engine import LocalEventEngine
-from simdist.engines.event.loop import EventLoop
-from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError, ProgramError, SimdistError
-from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
-from simdist.program.mesh import parse_axis
 from simdist.results.io.operation_log import ProgramFile, Recording
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.builders import build_script, build_wiring
-from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.event.record import DiagnosticsListener, build_instant_timeline
-from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
+from simdist.runs.builders import build_wiring
+from simdist.runs.timing_builders import build_link_traffic, build_step_simulator
 from simdist.schedules.schedule import schedules
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
-from simdist.timing.event.types import Event, Op
+from simdist.timing.event.types import Op
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
@@ -42,7 +34,7 @@ if TYPE_CHECKING:
     from simdist.schedules import Job
 
 
-class _Span(NamedTuple):
+class OpSpan(NamedTuple):
     """The start and end of one operation, in seconds from the start of its step."""
 
     wave: int
@@ -98,15 +90,15 @@ def estimate_uniform_steps(scenario: Scenario, job: Job) -> StepEstimates:
         step_times = clock.advance(step_ops)
         timing = step_times.timing
         spans = [
-            _Span(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
+            OpSpan(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
         ]
         axes = Counter(
             task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
         )
         seconds = {name: getattr(step_times, name) for name in TIME_COLUMNS}
-        phases = _phases(spans, timing.duration)
+        phases = split_phases(spans, timing.duration)
         times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
-        passes = passes or _passes(spans)
+        passes = passes or find_passes(spans)
         ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
         recording.add(step_ops)
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
@@ -160,93 +152,16 @@ def _state_structure(state: Any) -> Hashable:
     return tuple(map(_state_structure, state)) if isinstance(state, (tuple, list)) else state
 
 
-class _WorkerAccounting(StepAccounting):
-    """An event-loop listener that records transfers and step times, plus one selected worker's operations by step."""
-
-    def follow(self, worker: int) -> None:
-        self._followed = worker
-        self.waves: dict[int, StepOps] = defaultdict(tuple)
-        self.spans: dict[int, list[_Span]] = defaultdict(list)
-        #: Start time of each of the worker's steps, followed by the end time of the last.
-        self.starts = [0.0]
-
-    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
-        super().on_requests(worker, step, ops)
-        if worker == self._followed:
-            self.waves[step] += split_wave_stages(ops)
-
-    def on_completed(self, event: Event, step: int) -> None:
-        super().on_completed(event, step)
-        start = self.starts[-1]
-        for place in event.places:
-            if place.worker == self._followed and isinstance(event.op, CollectiveOp | ComputeOp):
-                self.spans[len(self.starts)].append(_Span(place.wave, event.op, event.start - start, event.end - start))
-
-    def on_report(self, worker: int, report: tuple[int, dict[str, Any]]) -> None:
-        super().on_report(worker, report)
-        if worker == self._followed:
-            self.starts.append(self.timeline.clock(worker))
-
-
-def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate the steps of a run whose workers issue different operations, by running every worker.
-
-    The operations must not depend on timing.
-    """
-    mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
-    PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
-    script, recording, timeline = build_script(scenario, job), EventLog(mesh.workers), build_timeline(scenario)
-    pricer = build_step_simulator(scenario)
-    ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
-    accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
-    engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, make_meta_worker)
-    with translate_meta_errors(scenario), meta_random_mode(), engine:
-        EventLoop(
-            engine, build_instant_timeline(mesh.replicas, mesh.shards), DiagnosticsListener(accounting), recording
-        ).run()
-        held = [
-            script.program.held(make_meta_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers
-        ]
-    flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
-    accounting.follow(
-        busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.wave_indices[worker]))
-    )
-    StepReplay(timeline, accounting, recording).run()
-    accounting.finish(None)
-    accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
-    ops, times = [], []
-    for step, (sent, row) in enumerate(rows, 1):
-        spans = accounting.spans[step]
-        spans.sort(key=lambda span: span.wave)
-        fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
-        phases, axes = (
-            _phases(spans, accounting.starts[step] - accounting.starts[step - 1]),
-            Counter(parse_axis(axis)[0] for axis, *_ in fused),
-        )
-        times.append(
-            StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
-        )
-        ops.append(accounting.waves[step])
-    note = (
-        f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
-        "which computes the most; memory is the maximum over workers, excluding messages in flight"
-    )
-    max_held = max(held, key=lambda worker: sum(worker.values()))
-    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return StepEstimates(
-        recording, ops, times, ledger, _passes(accounting.spans[1]), max_held, slow_link_bytes, (note,)
-    )
-
-
-def _passes(spans: Sequence[_Span]) -> list[tuple[float, float]]:
-    waves: dict[int, list[_Span]] = defaultdict(list)
+def find_passes(spans: Sequence[OpSpan]) -> list[tuple[float, float]]:
+    """Return the start and end of each forward and backward pass, in seconds from the start of the step."""
+    waves: dict[int, list[OpSpan]] = defaultdict(list)
     for span in spans:
         if getattr(span.op, "purpose", "") in PASSES:
             waves[span.wave].append(span)
     return [(min(span.begin for span in wave), max(span.end for span in wave)) for wave in waves.values()]
 
 
-def _phases(spans: Sequence[_Span], duration: float) -> dict[str, float]:
+def split_phases(spans: Sequence[OpSpan], duration: float) -> dict[str, float]:
     """Split a step's duration into forward, backward (with gradient reduction) and optimizer phases.
 
     Phases are summed over micro-batches.

@@ -1,0 +1,114 @@
+"""Step estimates for runs whose workers issue different operations, such as gossip."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Any
+
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger
+from simdist.engines.dry_run import make_meta_worker, meta_random_mode
+from simdist.engines.event.engine import LocalEventEngine
+from simdist.engines.event.loop import EventLoop
+from simdist.engines.event.step_replay import StepReplay
+from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
+from simdist.program.mesh import parse_axis
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.builders import build_script, build_wiring
+from simdist.runs.estimate.steps import (
+    OpSpan,
+    StepEstimates,
+    StepSeconds,
+    find_passes,
+    split_phases,
+    translate_meta_errors,
+)
+from simdist.runs.event.accounting import StepAccounting
+from simdist.runs.event.record import DiagnosticsListener, build_instant_timeline
+from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
+from simdist.timing.event.types import Event
+
+if TYPE_CHECKING:
+    from simdist.scenario import Scenario
+    from simdist.schedules import Job
+
+
+class _WorkerAccounting(StepAccounting):
+    """An event-loop listener that records transfers and step times, plus one selected worker's operations by step."""
+
+    def follow(self, worker: int) -> None:
+        self._followed = worker
+        self.waves: dict[int, StepOps] = defaultdict(tuple)
+        self.spans: dict[int, list[OpSpan]] = defaultdict(list)
+        #: Start time of each of the worker's steps, followed by the end time of the last.
+        self.starts = [0.0]
+
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
+        super().on_requests(worker, step, ops)
+        if worker == self._followed:
+            self.waves[step] += split_wave_stages(ops)
+
+    def on_completed(self, event: Event, step: int) -> None:
+        super().on_completed(event, step)
+        start = self.starts[-1]
+        for place in event.places:
+            if place.worker == self._followed and isinstance(event.op, CollectiveOp | ComputeOp):
+                self.spans[len(self.starts)].append(
+                    OpSpan(place.wave, event.op, event.start - start, event.end - start)
+                )
+
+    def on_report(self, worker: int, report: tuple[int, dict[str, Any]]) -> None:
+        super().on_report(worker, report)
+        if worker == self._followed:
+            self.starts.append(self.timeline.clock(worker))
+
+
+def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
+    """Estimate the steps of a run whose workers issue different operations, by running every worker.
+
+    The operations must not depend on timing.
+    """
+    mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
+    PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
+    script, recording, timeline = build_script(scenario, job), EventLog(mesh.workers), build_timeline(scenario)
+    pricer = build_step_simulator(scenario)
+    ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
+    accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
+    engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, make_meta_worker)
+    with translate_meta_errors(scenario), meta_random_mode(), engine:
+        EventLoop(
+            engine, build_instant_timeline(mesh.replicas, mesh.shards), DiagnosticsListener(accounting), recording
+        ).run()
+        held = [
+            script.program.held(make_meta_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers
+        ]
+    flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
+    accounting.follow(
+        busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.wave_indices[worker]))
+    )
+    StepReplay(timeline, accounting, recording).run()
+    accounting.finish(None)
+    accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
+    ops, times = [], []
+    for step, (sent, row) in enumerate(rows, 1):
+        spans = accounting.spans[step]
+        spans.sort(key=lambda span: span.wave)
+        fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
+        phases, axes = (
+            split_phases(spans, accounting.starts[step] - accounting.starts[step - 1]),
+            Counter(parse_axis(axis)[0] for axis, *_ in fused),
+        )
+        times.append(
+            StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
+        )
+        ops.append(accounting.waves[step])
+    note = (
+        f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
+        "which computes the most; memory is the maximum over workers, excluding messages in flight"
+    )
+    max_held = max(held, key=lambda worker: sum(worker.values()))
+    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
+    return StepEstimates(
+        recording, ops, times, ledger, find_passes(accounting.spans[1]), max_held, slow_link_bytes, (note,)
+    )
