@@ -18,6 +18,7 @@ from simdist.parallelism.job import Job
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.parallelism.replica_statistics import average_buffers
 from simdist.program import Worker, together
+from simdist.program.offers import uniform
 from simdist.program.state_serialization import iter_tensors
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class Outer:
         rates = {name: a.rule.lr for a in self.layout.assignments for name in a.parameters}
         self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
 
+    @uniform
     async def start(self, worker: Worker) -> OuterLoopState:
         """Return the worker's initial state."""
         return self.attach(worker, await self.replica.start(worker.within("shards")))
@@ -73,6 +75,7 @@ class Outer:
         ]
         return OuterLoopState(trained, anchor, outer, self.reduction.init(worker, local))
 
+    @uniform
     async def mean(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Values]:
         """Average the pseudo-gradient (parameter change since the last sync) over replicas; return state and mean."""
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
@@ -90,6 +93,7 @@ class Outer:
         results = await together(*updates)
         return state._replace(anchor=[x for x, _ in results], outer=[rule for _, rule in results])
 
+    @uniform
     async def apply(self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0) -> OuterLoopState:
         """Call :meth:`update`, and reset the replica's parameters to the new anchor."""
         state = await self.update(worker, state, mean, scale)
@@ -100,6 +104,7 @@ class Outer:
         """Return each trained shard's pseudo-gradient: its value at the last sync minus its ``local`` value."""
         return {name: x - local[name] for name, x in self.layout.unstack(state.anchor).items()}
 
+    @uniform
     async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         """Return the replicas' mean parameters and buffers; after a sync, the former are bitwise their common value."""
         local = self.replica.judged(worker, state.trained)

@@ -26,6 +26,7 @@ from simdist.parallelism.replica_evaluation import ReplicaEvaluation
 from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import WorkerState as WorkerState
 from simdist.program import Worker, together
+from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Report
 from simdist.program.state_serialization import iter_tensors
 from simdist.program.worker import Gradients
@@ -68,6 +69,7 @@ class Replica(ReplicaEvaluation):
         #: Trainable parameters that forward also modifies in place, such as a clamped temperature.
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
 
+    @uniform
     async def start(self, worker: Worker) -> WorkerState:
         """Return the worker's initial state."""
         local = self.layout.shard(self.job.task.initial(), worker)
@@ -85,6 +87,7 @@ class Replica(ReplicaEvaluation):
             list(params) if self.job.keeps_average else [],
         )
 
+    @uniform
     async def train(
         self,
         worker: Worker,
@@ -111,7 +114,7 @@ class Replica(ReplicaEvaluation):
                     # Parameters do not change until the update, so the first gather serves all micro-batches.
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
                     objective = job.objective(step, micros, data_shard)
-                    gradients = worker.ops.gradients(objective, full, {**buffers, **mutable_params})
+                    gradients = await differentiate(worker, objective, full, {**buffers, **mutable_params})
                     packed = self.packed(gradients, worker)
                     gradients.release()
                     losses.append(gradients.loss())

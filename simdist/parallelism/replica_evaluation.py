@@ -13,6 +13,7 @@ from simdist.parallelism.replica_statistics import average_buffers
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
+from simdist.program.offers import uniform
 from simdist.program.program import Report
 
 
@@ -22,6 +23,7 @@ class ReplicaEvaluation:
     job: Job
     layout: Layout
 
+    @uniform
     async def validate(self, worker: Worker, state: WorkerState) -> Tensor:
         """Return the validation loss, using the parameters' moving average if one is kept."""
         return await self.loss_of(worker, await self.parameters(worker, state), state.buffers)
@@ -35,6 +37,7 @@ class ReplicaEvaluation:
         losses: Tensor = await world.sum(worker.ops.evaluate(task.judge, params, buffers, task.validation))
         return losses.mean(-1)
 
+    @uniform
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
         """Return the validation loss of the replicas' mean parameters, the mean of each replica's own loss, or both.
 
@@ -67,6 +70,7 @@ class ReplicaEvaluation:
         """Return this worker's shards of all parameters, including frozen ones."""
         return {**self.layout.unstack(stacked), **state.still}
 
+    @uniform
     async def parameters(self, worker: Worker, state: WorkerState) -> Values:
         """Return the full parameters to evaluate: their moving average if kept, else the optimizer's eval weights."""
         full = await self.whole(worker, self.judged(worker, state))
@@ -85,6 +89,7 @@ class ReplicaEvaluation:
             for a, x, rule in zip(self.layout.assignments, state.params, state.rules, strict=True)
         ]
 
+    @uniform
     async def whole(self, worker: Worker, local: Values) -> Values:
         """All-gather the full parameters from their shards, at no simulated cost."""
         measuring = worker.labelled("diagnostic", "params", "params")

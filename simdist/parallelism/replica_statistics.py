@@ -9,6 +9,7 @@ from torch import Tensor
 
 from simdist.parallelism.layout import Values
 from simdist.program import Worker
+from simdist.program.offers import uniform
 
 
 async def average_buffers(worker: Worker, buffers: Values) -> Values:
@@ -30,6 +31,7 @@ def average_pushed_buffers(pushed: Mapping[str, Values]) -> Values:
     }
 
 
+@uniform
 async def measure_replica_drift(worker: Worker, shards: Sequence[Tensor]) -> Tensor:
     """Return the consensus distance ``sqrt(mean_i ||x_i - mean||^2)`` of the replicas' parameters, over ``||mean||``.
 

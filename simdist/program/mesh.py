@@ -230,7 +230,7 @@ class Mesh:
     def among(self, replicas: Sequence[int]) -> Mesh:
         """Return the mesh of a subgroup (see :meth:`simdist.program.worker.Worker.among`)."""
         own, worker, ranks = self.replicas.index, self.workers.index, sorted(map(int, replicas))
-        if ranks == list(range(self.replicas.size)):
+        if len(ranks) == self.replicas.size and ranks == list(range(len(ranks))):
             return self
         if own is None or worker is None:
             raise ProgramError(f"got the subgroup {ranks} on stacked workers; expected a schedule with uniform = False")

@@ -153,6 +153,13 @@ class Message:
     note: Any
 
 
+class Offer:
+    """Base class for work that a worker offers to its engine in place of a wave (see :mod:`simdist.program.offers`).
+
+    The engine answers with ``(result,)``, or with None to decline.
+    """
+
+
 Collective: TypeAlias = Reduce | AllGather | ReduceScatter | AllToAll | Broadcast
 Request: TypeAlias = Collective | Send | Receive | Compute | Sleep | HandleEvent
 Wave: TypeAlias = tuple[Request, ...]

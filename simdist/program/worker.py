@@ -12,7 +12,18 @@ from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClas
 from simdist.errors import ProgramError
 from simdist.program.mesh import Axis, Mesh
 from simdist.program.nonblocking import Handle, begin_transfer
-from simdist.program.requests import Collective, Compute, Message, Receive, Reduce, ReduceScatter, Send, Sleep, Wave
+from simdist.program.requests import (
+    Collective,
+    Compute,
+    Message,
+    Offer,
+    Receive,
+    Reduce,
+    ReduceScatter,
+    Send,
+    Sleep,
+    Wave,
+)
 from simdist.program.suspend import issue_request, issue_wave
 from simdist.program.transfer_labels import Wire, cached_label
 
@@ -55,6 +66,9 @@ class Gradients(Protocol):
 
 class WorkerOps(ABC):
     """The engine-specific local operations behind a :class:`Worker`. None of them suspends the program."""
+
+    #: Which work the program offers to the engine before doing it itself (see :mod:`simdist.program.offers`).
+    offers_uniform_calls = offers_gradients = False
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
@@ -344,7 +358,10 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
     def advance(i: int, answer: tuple[Any, ...] | None) -> None:
         try:
             waiting[i] = programs[i].send(answer)
+            while isinstance(waiting[i], Offer):  # Accepting it would change which requests are issued together.
+                waiting[i] = programs[i].send(None)
         except StopIteration as stop:
+            waiting.pop(i, None)
             results[i] = stop.value
 
     started, limit = 0, len(programs) if at_once is None else at_once

@@ -13,6 +13,7 @@ from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica
 from simdist.parallelism.replica_statistics import average_buffers, measure_replica_drift
 from simdist.program import Worker
+from simdist.program.offers import uniform
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule
 
@@ -72,6 +73,7 @@ class LocalProgram(Program):
         """Return the validation losses that ``evaluation.of`` selects."""
         return await self.replica.losses(worker, await self.parameters(worker, state), state.trained)
 
+    @uniform
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor]:
         """Return the mean of the replicas' full parameters and buffers."""
         replicas, local = worker.mesh.measuring().replicas, self.replica.judged(worker, state.trained)
