@@ -165,31 +165,43 @@ class WorkerGradients:
         return GradientChunk(gradients, result.loss.unsqueeze(0))
 
     def _by_vmap(self, workers: Sequence[int]) -> GradientChunk:
-        per_worker = {name: x.shape[0] * x.shape[1] > 1 for name, x in self._params.items()}
-        params = {
-            name: torch.stack([self._at(x, worker) for worker in workers]) if per_worker[name] else x[0, 0]
-            for name, x in self._params.items()
-        }
-        trainable = {name: x for name, x in params.items() if self.objective.requires_grad(name)}
-        frozen = {name: x for name, x in params.items() if name not in trainable}
-        dims = [{name: 0 if per_worker[name] else None for name in part} for part in (trainable, frozen)]
+        """Run one vectorized forward pass per micro-batch, and differentiate the sum of the workers' losses.
 
-        def loss(trainable: Params, frozen: Params, data: tuple[Tensor, ...]) -> Tensor:
+        Every worker has its own slice of each autograd leaf, so the gradient of the sum holds the per-worker gradients.
+        ``torch.func.grad`` would take half as long again, because it also records the graph of its backward pass.
+        """
+        params: Params = {}
+        dims: dict[str, int | None] = {}
+        for name, x in self._params.items():
+            trainable = self.objective.requires_grad(name)
+            if x.shape[0] * x.shape[1] > 1:
+                value, dims[name] = torch.stack([self._at(x, worker) for worker in workers]), 0
+            elif trainable:
+                value, dims[name] = x[0].expand(len(workers), *x.shape[2:]), 0
+            else:
+                value, dims[name] = x[0, 0], None
+            params[name] = value.detach().requires_grad_(trainable)
+        leaves = {name: x for name, x in params.items() if x.requires_grad}
+        batches = [self.objective.batches(worker) for worker in workers]
+
+        def loss(values: tuple[Tensor, ...], data: tuple[Tensor, ...]) -> Tensor:
             # Vectorized passes use no random numbers, so any worker's RNG key works.
-            value, _ = self.objective.run({**trainable, **frozen}, {}, MicroBatch(data, batches[0][0].draw))
+            micro = MicroBatch(data, batches[0][0].draw)
+            value, _ = self.objective.run(dict(zip(params, values, strict=True)), {}, micro)
             return scale_for_accumulation(value, self.objective)
 
-        batches = [self.objective.batches(worker) for worker in workers]
-        grad_and_loss = torch.func.vmap(torch.func.grad_and_value(loss), in_dims=(*dims, 0))
+        compute_losses = torch.func.vmap(loss, in_dims=(tuple(dims.values()), 0))
         total: Params = {}
         losses = []
         for micros in zip(*batches, strict=True):
             data = tuple(torch.stack(parts) for parts in zip(*(micro.data for micro in micros), strict=True))
-            gradients, values = grad_and_loss(trainable, frozen, data)
+            values = compute_losses(tuple(params.values()), data)
             losses.append(upcast_loss(values))
-            for name, grad in gradients.items():
-                accumulate_gradient(total, name, grad, self.objective)
-        return GradientChunk(total, sum_losses(losses))
+            gradients = torch.autograd.grad(values.sum(), list(leaves.values()), allow_unused=True)
+            for name, grad in zip(leaves, gradients, strict=True):
+                if grad is not None:
+                    accumulate_gradient(total, name, grad, self.objective)
+        return GradientChunk(fill_missing_gradients(total, self.objective, leaves), sum_losses(losses))
 
     def _loss(self, params: Params, micro: MicroBatch) -> Tensor:
         with self.objective.around(micro.draw):
