@@ -11,7 +11,7 @@ import torch
 
 from simdist.codecs import Codec, Packed, codec_named
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, SleepOp, WaveOps
-from simdist.engines.payload_encoding import COLLECTIVE_NAMES, RequestCodec
+from simdist.engines.payload_encoding import COLLECTIVE_NAMES, DescriptorCache, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program.requests import (
     AllGather,
@@ -62,6 +62,10 @@ class WireCodecs:
         """The codec instances. Only their names are pickled, since a user's class may be unknown to other processes."""
         return {kind: codec_named(name) for kind, name in self.names.items()}
 
+    @cached_property
+    def _descriptors(self) -> DescriptorCache:
+        return {}
+
     def __getstate__(self) -> dict[str, Any]:
         return {"names": dict(self.names), "seed": self.seed, "computes": self.computes}
 
@@ -76,7 +80,7 @@ class WireCodecs:
     def coder(self, request: Collective, step: int) -> RequestCodec:
         """Return the :class:`RequestCodec` that encodes and decodes the tensors of ``request`` in ``step``."""
         passes = self.computes if request.label.purpose in PASS_PURPOSES else None
-        return RequestCodec(self.codec(request.label), request, self.seed, step, passes)
+        return RequestCodec(self.codec(request.label), request, self.seed, step, passes, self._descriptors)
 
 
 def describe_diagnostic(request: Collective) -> CollectiveOp:

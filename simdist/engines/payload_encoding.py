@@ -8,8 +8,8 @@ the groups of an axis, so replicas with equal values send equal payloads.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -29,6 +29,11 @@ COLLECTIVE_NAMES: dict[type, str] = {
     AllToAll: "all_to_all",
     Broadcast: "broadcast",
 }
+
+#: Descriptors of earlier requests, by everything that determines them apart from the run's codecs.
+DescriptorCache = dict[Hashable, tuple[CollectiveOp, ...]]
+#: The cache is emptied at this size, because sizes that depend on the data need not repeat.
+_MAX_CACHED_DESCRIPTORS = 4096
 
 
 @dataclass(frozen=True)
@@ -54,6 +59,7 @@ class RequestCodec:
     Attributes:
         passes: The compute dtype in which gathered parameters are consumed and scattered gradients are produced, or
             None for the dtype of the input.
+        cache: Descriptors shared by all requests of a run, most of which recur in every step.
     """
 
     codec: Codec | None
@@ -61,6 +67,7 @@ class RequestCodec:
     seed: int = 0
     step: int = 0
     passes: torch.dtype | None = None
+    cache: DescriptorCache = field(default_factory=dict, compare=False, repr=False)
 
     # -- reductions -------------------------------------------------------------------------------------------------
 
@@ -214,9 +221,20 @@ class RequestCodec:
         """Return a timing record for each collective that implements the request, given one worker's input size."""
         if self.codec is None:
             return ()
+        request = self.request
+        root = request.root if isinstance(request, Broadcast) else 0
+        gradients = request.gradients if isinstance(request, Reduce) else ()
+        key = type(request), request.axis.name, request.axis.size, request.label, root, gradients, sent
+        if (ops := self.cache.get(key)) is None:
+            if len(self.cache) >= _MAX_CACHED_DESCRIPTORS:
+                self.cache.clear()
+            ops = self.cache[key] = self._describe(sent, root)
+        return ops
+
+    def _describe(self, sent: PayloadSize, root: int) -> tuple[CollectiveOp, ...]:
+        assert self.codec is not None
         request, label, phases = self.request, self.request.label, self.phases
         size = sent.payload * (request.axis.size if phases == ("all_gather",) else 1)
-        root = request.root if isinstance(request, Broadcast) else 0
         codec_label = label.encoding or self.codec.label
         # A reduction with several phases is not split by gradient.
         gradients = request.gradients if isinstance(request, Reduce) and len(phases) == 1 else ()
