@@ -8,11 +8,11 @@ central coordinator.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import zip_longest
 from operator import attrgetter
-from typing import Any, get_args
+from typing import Any, Protocol, get_args
 
 from torch import Tensor
 
@@ -21,7 +21,7 @@ from simdist.engines.block_collectives import BlockCollective, LocalGroups
 from simdist.engines.block_memory import BlockMemory
 from simdist.engines.checkpoint_state import SavedBlock, StateForm, select_saved_states
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local, format_request
-from simdist.engines.ipc.base import Exchange
+from simdist.engines.ipc.base import Exchange, TensorSpec
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
 from simdist.engines.payload_encoding import COLLECTIVE_NAMES
 from simdist.errors import InputError, ProgramError, trap_exit
@@ -119,8 +119,18 @@ class BlockResolver(Resolver):
         return list(zip(*waves, strict=True))
 
 
+class PendingCollective(Protocol):
+    """A started collective, with the tensors that it sends to and expects from each other process."""
+
+    @property
+    def outgoing(self) -> Mapping[int, Sequence[Tensor]]: ...
+
+    @property
+    def incoming(self) -> Mapping[int, Sequence[TensorSpec]]: ...
+
+
 def exchange_collectives(
-    exchange: Exchange, parts: Sequence[BlockCollective], topic: WaveHeader
+    exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader
 ) -> dict[int, Iterator[Tensor]]:
     """Exchange the tensors of all collectives that were issued together, in one message per pair of processes."""
     blocks = range(len(exchange.blocks))

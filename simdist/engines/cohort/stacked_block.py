@@ -1,7 +1,8 @@
 """The stacked (vectorized) engine for one process's range of workers, its *block*, in a multi-process run.
 
 Collectives whose groups lie inside the block run over the leading worker axes, as in
-:mod:`simdist.engines.cohort.stacked`. All others are split into one request per local worker, executed by
+:mod:`simdist.engines.cohort.stacked`. An all-reduce over replicas stays stacked if every block holds whole replicas
+(:mod:`simdist.engines.cohort.replica_all_reduce`). All others are split into one request per local worker, executed by
 :mod:`simdist.engines.block_collectives`, and their results are stacked again.
 """
 
@@ -19,11 +20,12 @@ from simdist.engines.block_collectives import BlockCollective, LocalGroups
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
+from simdist.engines.cohort.replica_all_reduce import ReplicaAllReduce, find_block_replicas
 from simdist.engines.cohort.stacked import LEADING_DIMS, StackedOps, StackedResolver, reject_share
 from simdist.engines.collective_ops import stacked_chunks
 from simdist.engines.ipc.base import Exchange
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
-from simdist.engines.lockstep import Resolver, exchange_collectives, group_by_phase
+from simdist.engines.lockstep import PendingCollective, Resolver, exchange_collectives, group_by_phase
 from simdist.engines.payload_encoding import RequestCodec
 from simdist.errors import InputError
 from simdist.program import Axis, Mesh, MeshShape, Worker
@@ -68,11 +70,13 @@ class StackedBlockResolver(Resolver):
         self.shape = block_submesh(mesh, self.local)
         self.inside = StackedResolver(self.shape, wiring)
         self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
+        self._replicas = find_block_replicas(mesh, exchange.blocks)
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
         self.inside.step = self.step
         results: list[Any] = []
+        parts: list[PendingCollective] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for request in wave:
             if not isinstance(request, COLLECTIVES):
@@ -86,17 +90,25 @@ class StackedBlockResolver(Resolver):
                 results.append(answer)
             else:
                 crossing = self._start_cross_block(request, coder)
-                ops.append(crossing.part.ops)
+                part = crossing.part if isinstance(crossing, _CrossBlockCollective) else crossing
+                parts.append(part)
+                ops.append(part.ops)
                 results.append(crossing)
-        parts = [answer.part for answer in results if isinstance(answer, _CrossBlockCollective)]
+        if not parts:
+            return [tuple(results)], group_by_phase(ops)
         arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave))
-        answers = [self._restack(a, arrived) if isinstance(a, _CrossBlockCollective) else a for a in results]
+        answers = [self._complete(result, arrived) for result in results]
         return [tuple(answers)], group_by_phase(ops)
 
     def finish(self) -> None:
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
 
-    def _start_cross_block(self, request: Collective, coder: RequestCodec) -> _CrossBlockCollective:
+    def _complete(self, result: Any, arrived: dict[int, Iterator[Tensor]]) -> Any:
+        if isinstance(result, ReplicaAllReduce):
+            return result.finish(arrived)
+        return self._restack(result, arrived) if isinstance(result, _CrossBlockCollective) else result
+
+    def _start_cross_block(self, request: Collective, coder: RequestCodec) -> _CrossBlockCollective | ReplicaAllReduce:
         x = request.tensor
         if isinstance(x, DeferredValue):
             if isinstance(request, (Reduce, ReduceScatter)) and x.own is None and not coder.sums_in_low_precision:
@@ -104,6 +116,8 @@ class StackedBlockResolver(Resolver):
             x = x.realize()
         if isinstance(x, LazyValue):
             x = x.materialize()
+        if self._replicas is not None and isinstance(request, Reduce) and request.axis.name == "replicas":
+            return ReplicaAllReduce(request, x, coder, self._replicas, self.exchange.me, self.shape.shards)
         requests = [replace(request, tensor=self._worker_slice(x, i)) for i in range(len(self.local))]
         return _CrossBlockCollective(self.groups.start_collective(requests, coder), request, (x.shape[0], x.shape[1]))
 
