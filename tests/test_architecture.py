@@ -74,6 +74,7 @@ ROOMS = {
 DOORS: dict[str, tuple[str, ...]] = {
     "ray": ("simdist/ray/*.py",),
     "networkx": ("simdist/network/*.py", "scenarios/custom_topology.py"),
+    "numba": ("simdist/network/flow_solver.py",),
     "matplotlib": ("simdist/results/figures/*.py", "simdist/commands/plan_figure.py", "analysis/*.py"),
     "pyarrow": ("simdist/results/*.py", "simdist/files/record_readers.py"),
     "pandas": ("simdist/results/*.py", "simdist/api/dataframes.py"),

@@ -10,14 +10,15 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from simdist.network.array_types import Floats, Links
-from simdist.network.max_min_fairness import RELATIVE_TOLERANCE, FlowIncidence, Sharing
+from simdist.network.flow_solver import FlowSolver
+from simdist.network.max_min_fairness import RELATIVE_TOLERANCE, Sharing
 
 
 class WindowLimit(NamedTuple):
@@ -64,7 +65,7 @@ class Route(NamedTuple):
 
 def compute_window_seconds(windows: Sequence[WindowLimit], sizes: npt.ArrayLike) -> Floats:
     """Return the minimum seconds to send each of ``sizes`` bytes under the matching cap on bytes in flight."""
-    pace, ahead = np.array(windows, dtype=np.float64).reshape(-1, 2).T
+    pace, ahead = np.fromiter(chain.from_iterable(windows), np.float64).reshape(-1, 2).T
     seconds: Floats = pace * np.asarray(sizes, dtype=np.float64) - ahead
     return seconds
 
@@ -84,45 +85,28 @@ def drain(sharing: Sharing, routes: Sequence[Route], sizes: Sequence[int], start
     bits = np.array(sizes, dtype=np.float64) * 8
     latencies = np.array([route.latency for route in routes], dtype=np.float64)
     window_seconds = compute_window_seconds([route.window for route in routes], sizes)
-    paths = tuple(route.links for route in routes)
-    if not sharing.varies:
+    paths = tuple([route.links for route in routes])
+    # Fast path for most collective rounds: if all flows share no link or finish together, their rates never change.
+    if not sharing.varies and ((disjoint := _disjoint(paths)) or len(set(sizes)) == 1):
         seconds = _transfer_seconds(bits, sharing.rates(paths))
-        # Fast path for most collective rounds: if all flows finish together or share no link, their rates never change
-        # and no event loop is needed.
         longest = seconds.max(initial=0.0)
-        if longest < math.inf and (
-            longest <= seconds.min(initial=math.inf) * (1 + RELATIVE_TOLERANCE) or _disjoint(paths)
-        ):
+        if longest < math.inf and (disjoint or longest <= seconds.min() * (1 + RELATIVE_TOLERANCE)):
             return latencies + np.maximum(seconds, window_seconds)
     return latencies + np.maximum(_drain_by_events(sharing, paths, bits, start), window_seconds)
 
 
 def _drain_by_events(sharing: Sharing, routes: Sequence[Links], bits: Floats, start: float) -> Floats:
     """Return the seconds until each flow sends its last bit, updating rates at each completion or capacity change."""
+    solver = FlowSolver(sharing, start)
+    for flow, (links, size) in enumerate(zip(routes, bits.tolist(), strict=True)):
+        if links and size:
+            solver.add(flow, links, size)
+    finished = solver.run(0.0, math.inf)
+    while solver.next_event < math.inf:
+        finished += solver.run(solver.next_event, math.inf)
+    flows, times = np.frombuffer(finished).reshape(-1, 2).T
     ends = np.zeros(len(routes))
-    remaining = bits.copy()
-    active = np.array([bool(links) for links in routes], dtype=bool) & (bits > 0)
-    crossings = FlowIncidence.from_routes(routes).select_flows(active)
-    now, clock = 0.0, start
-    while active.any():
-        rates = np.where(active, crossings.rates(sharing.capacities_at(clock)), 0.0)
-        change = sharing.next_change(clock)
-        if change == math.inf:
-            for flow in np.flatnonzero(active & (rates == 0)).tolist():
-                sharing.refuse_standstill(routes[flow], clock)
-        step = _transfer_seconds(remaining, rates)[active].min()
-        if now + step < change - start:
-            now += step
-            clock = max(clock, start + now)
-        else:
-            step = change - start - now
-            now = change - start
-            clock = change
-        remaining -= rates * step
-        finished = active & (remaining <= RELATIVE_TOLERANCE * (bits + rates * now))
-        ends[finished] = now
-        active &= ~finished
-        crossings = crossings.select_flows(active)
+    ends[flows.astype(np.intp)] = times
     return ends
 
 
@@ -134,25 +118,8 @@ def _transfer_seconds(bits: Floats, rates: Floats) -> Floats:
 
 
 def _disjoint(routes: Sequence[Links]) -> bool:
-    crossed = [link for links in routes for link in links]
+    crossed = list(chain.from_iterable(routes))
     return len(set(crossed)) == len(crossed)
-
-
-@dataclass(slots=True)
-class _Flow:
-    """An active flow that had ``left`` bits remaining at time ``since`` and finishes at ``end`` at its ``rate``.
-
-    ``least`` is the earliest finish time that the transport window allows.
-    """
-
-    links: Links
-    latency: float
-    least: float
-    bits: float
-    left: float
-    since: float
-    rate: float = 0.0
-    end: float = math.inf
 
 
 class FlowSimulator:
@@ -171,34 +138,30 @@ class FlowSimulator:
     def __init__(
         self, sharing: Sharing, start: float = 0.0, watch: Callable[[float, Floats], None] | None = None
     ) -> None:
-        self._sharing = sharing
-        self._start = start
+        self._solver = FlowSolver(sharing, start)
         self._watch = watch
         self._now = 0.0
-        self._flows: dict[int, _Flow] = {}
+        # By start order: each sending flow's ID, the earliest end that its window allows, and its latency.
+        self._sending: dict[float, tuple[int, float, float]] = {}
         self._arrivals: list[tuple[float, int, int]] = []
         self._counter = 0
         self._stale = False
-        self._next_end = math.inf
-        # The next capacity change in relative and absolute time, and the absolute time of the last one. The last one is
-        # stored because start + now can round to just below it.
-        self._next_change = math.inf
-        self._change_due = math.inf
-        self._last_change = start
 
     def start(self, flow_id: int, route: Route, size: int, now: float) -> None:
         """Start a flow of ``size`` bytes at time ``now``. All earlier events must already have been processed."""
         assert now >= self._now, "flows must start in chronological order"
         if now > self._now:
-            self._update_rates()  # Apply pending rate changes before the clock moves.
+            if self._stale:
+                self._solve()  # Start the earlier flows before the clock moves.
             self._now = now
-        assert flow_id not in self._flows
-        if size == 0 or not route.links:
-            self._schedule_arrival(flow_id, now + route.latency)
-            return
-        earliest_end = now + route.window.min_send_seconds(size)
-        self._flows[flow_id] = _Flow(route.links, route.latency, earliest_end, size * 8.0, size * 8.0, now)
-        self._stale = True
+        self._counter += 1
+        links, latency, _, (pace, ahead) = route
+        if size and links:
+            self._solver.add(self._counter, links, size * 8.0)
+            self._sending[self._counter] = flow_id, now + (pace * size - ahead), latency
+            self._stale = True
+        else:
+            heapq.heappush(self._arrivals, (now + latency, self._counter, flow_id))
 
     def next_time(self) -> float | None:
         """Return the time of the next flow completion, arrival or capacity change, or None if there are no flows.
@@ -206,9 +169,11 @@ class FlowSimulator:
         Raises:
             RunError: if a flow needs a link that is down permanently.
         """
-        self._update_rates()
-        due = self._arrivals[0][0] if self._arrivals else math.inf
-        upcoming = min(self._next_end, self._next_change, due)
+        if self._stale:
+            self._solve()
+        upcoming = self._solver.next_event
+        if self._arrivals and self._arrivals[0][0] < upcoming:
+            return self._arrivals[0][0]
         return None if upcoming == math.inf else upcoming
 
     def advance(self, to: float) -> list[int]:
@@ -216,56 +181,27 @@ class FlowSimulator:
 
         Ties are ordered by when the flows finished sending.
         """
-        arrived: list[int] = []
-        while (upcoming := self.next_time()) is not None and upcoming <= to:
-            self._now = upcoming
-            if min(self._next_end, self._next_change) <= upcoming:
-                # Also check at capacity changes, so that rounding cannot stall a finished flow for a whole outage.
-                self._end_flows()
-            if self._next_change <= upcoming:
-                self._last_change = self._change_due
-            while self._arrivals and self._arrivals[0][0] <= upcoming:
-                arrived.append(heapq.heappop(self._arrivals)[2])
-        self._now = max(self._now, to)
+        if self._stale:
+            self._solve()
+        solver, arrivals = self._solver, self._arrivals
+        while solver.next_event <= to and solver.next_event < math.inf:
+            self._now = solver.next_event
+            self._solve()
+        if to > self._now:
+            self._now = to
+        arrived = []
+        while arrivals and arrivals[0][0] <= to:
+            arrived.append(heapq.heappop(arrivals)[2])
         return arrived
 
-    def _end_flows(self) -> None:
-        now = self._now
-        for flow_id, flow in list(self._flows.items()):
-            if (flow.end - now) * flow.rate <= RELATIVE_TOLERANCE * (flow.bits + flow.rate * now):
-                del self._flows[flow_id]
-                self._schedule_arrival(flow_id, max(now, flow.least) + flow.latency)
-        self._stale = True
-
-    def _schedule_arrival(self, flow_id: int, arrival: float) -> None:
-        self._counter += 1
-        heapq.heappush(self._arrivals, (arrival, self._counter, flow_id))
-
-    def _update_rates(self) -> None:
-        """Recompute the rates after flows or capacities change. Flows with unchanged rates keep their end times."""
-        if not self._stale:
-            return
-        self._stale = False
-        now = self._now
-        clock = max(self._start + now, self._last_change)
-        flows = list(self._flows.values())
-        self._change_due = self._sharing.next_change(clock) if flows else math.inf
-        self._next_change = self._change_due - self._start
-        rates = self._sharing.rates(tuple(flow.links for flow in flows), clock).tolist()
-        for flow, rate in zip(flows, rates, strict=True):
-            if rate == 0 and self._change_due == math.inf:
-                self._sharing.refuse_standstill(flow.links, clock)
-            if rate != flow.rate:
-                flow.left = max(0.0, flow.left - flow.rate * (now - flow.since))
-                flow.since = now
-                flow.rate = rate
-                flow.end = now + flow.left / rate if rate else math.inf
-        self._next_end = min((flow.end for flow in flows), default=math.inf)
+    def _solve(self) -> None:
+        """Start the new flows, update the rates, and schedule the arrivals of the flows that end now."""
+        now, self._stale = self._now, False
+        if finished := self._solver.run(now, now):
+            for key in sorted(finished[::2]):
+                flow_id, earliest_end, latency = self._sending.pop(key)
+                self._counter += 1
+                arrival = (now if now > earliest_end else earliest_end) + latency
+                heapq.heappush(self._arrivals, (arrival, self._counter, flow_id))
         if self._watch is not None:
-            self._watch(now, self._in_use())
-
-    def _in_use(self) -> Floats:
-        used = np.zeros(self._sharing.capacities.size)
-        for flow in self._flows.values():
-            used[list(flow.links)] += flow.rate
-        return used
+            self._watch(now, self._solver.measure_usage())

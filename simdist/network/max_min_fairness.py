@@ -49,11 +49,6 @@ class FlowIncidence:
         index_of[used] = np.arange(used.size)
         return cls(len(routes), used, np.repeat(np.arange(len(routes)), lengths), index_of[crossed])
 
-    def select_flows(self, staying: npt.NDArray[np.bool_]) -> FlowIncidence:
-        """Keep only the flows selected by the mask ``staying``, without renumbering them."""
-        kept = staying[self.flow_of]
-        return FlowIncidence(self.flows, self.used, self.flow_of[kept], self.link_of[kept])
-
     def rates(self, capacities: Floats) -> Floats:
         """Return the max-min fair rate of each flow, or infinity for a flow that crosses no link.
 

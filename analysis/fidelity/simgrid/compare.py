@@ -104,9 +104,11 @@ def play_here(network: Network, flows: list[Flow]) -> Played:
             for flow in simulator.advance(upcoming):
                 arrivals[flow] = upcoming
 
+    now = 0.0
     for flow in sorted(range(len(flows)), key=lambda flow: flows[flow]["start"]):
         one = flows[flow]
-        advance(one["start"])
+        if one["start"] > now:
+            advance(now := one["start"])
         simulator.start(flow, network.route(one["source"], one["target"]), one["size"], one["start"])
     advance(float("inf"))
     return Played(tuple(arrivals), time.process_time() - begin)

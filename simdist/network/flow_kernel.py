@@ -1,0 +1,353 @@
+"""The inner loop of the flow simulator: max-min fair rates and completion times, updated incrementally.
+
+Three things keep an event cheap:
+
+- Flows with the same links form a *group* with one rate. A group counts the bits that each of its flows has been able
+  to send, so a rate change does not touch its flows (virtual time: Parekh & Gallager, IEEE/ACM ToN 1(3), 1993).
+- Progressive filling reruns only on *open* links: those whose flows changed, and those that carry a group whose
+  bottleneck is open. Other groups keep their rates. The result is max-min fair unless one of them is now faster than
+  the level of a link that it crosses (Bertsekas & Gallager, Data Networks, 6.5.2); then its bottleneck is opened too.
+- The next completion comes from a heap with one entry per bottleneck link.
+
+The code is in the subset of Python that numba compiles, and :mod:`simdist.network.flow_solver` runs it. It must stay in
+one file, because numba's cache notices changes only in the file of the entry point. Rates are in bit/s and times in
+seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, MutableSequence, Sequence
+
+from simdist.network.flow_tables import Flow, Group, HeapRow, Hop, Link, Totals
+from simdist.network.max_min_fairness import RELATIVE_TOLERANCE
+
+_TIE = 1 + RELATIVE_TOLERANCE
+#: Attempts to confine a change before all connected links are opened, which bounds the cost of long chain reactions.
+_LOCAL_ATTEMPTS = 3
+
+
+def advance(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    flows: Mapping[int, Flow],
+    filling: Mapping[int, HeapRow],
+    endings: Mapping[int, HeapRow],
+    counters: Mapping[int, Totals],
+    capacities: Sequence[float],
+    starts: Sequence[float],
+    finished: MutableSequence[float],
+    now: float,
+    until: float,
+    capacities_changed: bool,
+    max_work: int,
+) -> tuple[int, float, int, int]:
+    """Start flows at time ``now`` and process the completions up to time ``until``, or until ``max_work`` is done.
+
+    Args:
+        filling: the open links, by their share.
+        endings: all links used so far, by the next completion among the groups that they limit.
+        starts: (key, group, bits, n, link 1, ..., link n) for each new flow; n is 0 if the group is not new.
+        finished: receives (key, time) for each flow that sent its last bit.
+
+    Returns:
+        The number of finished flows, the time of the next completion, a group with rate zero or 0, and the work done.
+    """
+    totals = counters[0]
+    totals.finished = stalled_group = 0
+    totals.work = 1
+    if capacities_changed:
+        # Finish flows at their old rates first, so that rounding cannot stall a complete flow for a whole outage.
+        _finish_flows(links, groups, hops, flows, filling, endings, totals, finished, now)
+        for position in range(1, totals.known_links + 1):
+            if links[endings[position].link].flows:
+                _open_link(links, filling, totals, endings[position].link)
+    _start_flows(links, groups, hops, flows, filling, endings, totals, starts, now)
+    while True:
+        attempts = 0
+        while totals.open_links:
+            _open_dependent_links(links, groups, hops, filling, totals, attempts >= _LOCAL_ATTEMPTS)
+            _fill_links(links, groups, hops, flows, filling, endings, totals, capacities, now)
+            attempts += 1
+        if attempts and totals.stalled_group:
+            stalled_group = totals.stalled_group
+        now = endings[1].key if totals.known_links else math.inf
+        if now > until or now == math.inf or (totals.finished > 0 and totals.work > max_work):
+            return totals.finished, now, stalled_group, totals.work
+        _finish_flows(links, groups, hops, flows, filling, endings, totals, finished, now)
+
+
+def _start_flows(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    flows: Mapping[int, Flow],
+    filling: Mapping[int, HeapRow],
+    endings: Mapping[int, HeapRow],
+    totals: Totals,
+    starts: Sequence[float],
+    now: float,
+) -> None:
+    at = 0
+    while at < len(starts):
+        flow_index, group_index, length = totals.free_flow, int(starts[at + 1]), int(starts[at + 3])
+        if flow_index:
+            totals.free_flow = flows[flow_index].left
+        else:
+            flow_index = totals.flows = totals.flows + 1
+        flow, group = flows[flow_index], groups[group_index]
+        if length:
+            group.first_hop, group.end_hop = totals.hops + 1, totals.hops + 1 + length
+            for offset in range(length):
+                totals.hops += 1
+                link_index = int(starts[at + 4 + offset])
+                hops[totals.hops].link, hops[totals.hops].group = link_index, group_index
+                if not endings[link_index].position:
+                    totals.known_links += 1
+                    _place(endings, totals.known_links, link_index, math.inf)
+        if not group.flows:
+            group.rate, group.sent, group.since, group.bottleneck = 0.0, 0.0, now, hops[group.first_hop].link
+        flow.key, flow.bits, flow.left, flow.right = starts[at], starts[at + 2], 0, 0
+        flow.goal = group.sent + group.rate * (now - group.since) + flow.bits
+        group.first_flow = _merge_flows(flows, group.first_flow, flow_index)
+        _add_to_group(links, hops, filling, totals, group, 1)
+        at += 4 + length
+
+
+def _finish_flows(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    flows: Mapping[int, Flow],
+    filling: Mapping[int, HeapRow],
+    endings: Mapping[int, HeapRow],
+    totals: Totals,
+    finished: MutableSequence[float],
+    now: float,
+) -> None:
+    """Remove the flows that end at time ``now``, within the tolerance."""
+    while totals.known_links and endings[1].key < math.inf:
+        link_index, before = endings[1].link, totals.finished
+        hop_index = links[link_index].first_hop
+        while hop_index:
+            group = groups[hops[hop_index].group]
+            while group.bottleneck == link_index and group.flows:
+                flow_index, flow = group.first_flow, flows[group.first_flow]
+                left = (_end_time(group, flow) - now) * group.rate
+                if left > RELATIVE_TOLERANCE * (flow.bits + group.rate * now):
+                    break
+                finished[2 * totals.finished], finished[2 * totals.finished + 1] = flow.key, now
+                totals.finished += 1
+                group.first_flow = _merge_flows(flows, flow.left, flow.right)
+                flow.left, totals.free_flow = totals.free_flow, flow_index
+                _add_to_group(links, hops, filling, totals, group, -1)
+            hop_index = hops[hop_index].next  # An unlinked hop keeps its successor.
+        if totals.finished == before:
+            return
+        _sift_down(endings, totals.known_links, 1, link_index, math.inf)
+
+
+def _add_to_group(
+    links: Mapping[int, Link],
+    hops: Mapping[int, Hop],
+    filling: Mapping[int, HeapRow],
+    totals: Totals,
+    group: Group,
+    change: int,
+) -> None:
+    """Add 1 or -1 to a group's flow count, keep its links' lists of active groups up to date, and open the links."""
+    group.flows += change
+    totals.work += 1
+    for hop_index in range(group.first_hop, group.end_hop):
+        hop = hops[hop_index]
+        link = links[hop.link]
+        link.flows += change
+        if group.flows == change:
+            hop.previous, hop.next = 0, link.first_hop
+            hops[hop.next].previous = link.first_hop = hop_index
+        elif not group.flows:
+            hops[hop.next].previous = hop.previous
+            if hop.previous:
+                hops[hop.previous].next = hop.next
+            else:
+                link.first_hop = hop.next
+        _open_link(links, filling, totals, hop.link)
+
+
+def _open_link(links: Mapping[int, Link], filling: Mapping[int, HeapRow], totals: Totals, link_index: int) -> None:
+    """Mark a link for the next solve."""
+    if not links[link_index].is_open:
+        links[link_index].is_open = 1
+        totals.open_links += 1
+        filling[totals.open_links].link = link_index
+
+
+def _open_dependent_links(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    filling: Mapping[int, HeapRow],
+    totals: Totals,
+    follow_all: bool,
+) -> None:
+    """Open all links of the groups that an open link limits (or carries, with ``follow_all``), transitively."""
+    position = 0
+    while position < totals.open_links:
+        position += 1
+        link_index = filling[position].link
+        hop_index = links[link_index].first_hop
+        while hop_index:
+            group, hop_index = groups[hops[hop_index].group], hops[hop_index].next
+            if follow_all or group.bottleneck == link_index:
+                for other in range(group.first_hop, group.end_hop):
+                    _open_link(links, filling, totals, hops[other].link)
+
+
+def _fill_links(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    flows: Mapping[int, Flow],
+    filling: Mapping[int, HeapRow],
+    endings: Mapping[int, HeapRow],
+    totals: Totals,
+    capacities: Sequence[float],
+    now: float,
+) -> None:
+    """Saturate the open links in the order of their shares, assuming that groups limited elsewhere keep their rates.
+
+    If that holds, the links are closed. Otherwise they stay open, along with those groups' bottlenecks.
+    """
+    size = opened = totals.open_links
+    totals.stalled_group = 0
+    totals.work += size
+    for position in range(size, 0, -1):
+        link_index = filling[position].link
+        link = links[link_index]
+        unsettled, taken, hop_index = link.flows, 0.0, link.first_hop
+        while hop_index:
+            group, hop_index = groups[hops[hop_index].group], hops[hop_index].next
+            group.is_settled = not links[group.bottleneck].is_open
+            unsettled -= group.is_settled * group.flows
+            taken += group.is_settled * group.flows * group.rate
+            totals.work += 1
+        link.is_stale, link.unsettled, link.spare = 0, unsettled, capacities[link_index] - taken
+        link.share = max(0.0, link.spare / unsettled) if unsettled else 0.0
+        _sift_down(filling, size, position, link_index, link.share)
+    level = 0.0
+    while size:
+        link_index, end = filling[1].link, math.inf
+        link = links[link_index]
+        if link.unsettled and link.is_stale:
+            link.is_stale, link.share = 0, max(link.share, link.spare / link.unsettled)
+            _sift_down(filling, size, 1, link_index, link.share)
+            continue
+        if link.unsettled:
+            if link.share > level * _TIE:  # Otherwise a tie: symmetric flows get exactly equal rates.
+                level = link.share
+            end = _saturate_link(links, groups, hops, flows, filling, totals, link_index, level, now)
+        _sift_down(filling, size - 1, 1, filling[size].link, filling[size].key)
+        filling[size].link = link_index
+        size -= 1
+        _set_key(endings, totals.known_links, link_index, end)
+    if totals.open_links == opened:
+        totals.open_links = 0
+        for position in range(1, opened + 1):
+            links[filling[position].link].is_open = 0
+
+
+def _saturate_link(
+    links: Mapping[int, Link],
+    groups: Mapping[int, Group],
+    hops: Mapping[int, Hop],
+    flows: Mapping[int, Flow],
+    filling: Mapping[int, HeapRow],
+    totals: Totals,
+    link_index: int,
+    rate: float,
+    now: float,
+) -> float:
+    """Set the rate of a link's unsettled groups, and return the time of their next completion."""
+    end, hop_index = math.inf, links[link_index].first_hop
+    while hop_index:
+        group_index, hop_index = hops[hop_index].group, hops[hop_index].next
+        group = groups[group_index]
+        if group.is_settled:
+            if group.rate > rate * _TIE:  # This link has become its bottleneck.
+                _open_link(links, filling, totals, group.bottleneck)
+            continue
+        group.is_settled, group.bottleneck = 1, link_index
+        if group.rate != rate:  # Flows with unchanged rates keep their end times exactly.
+            group.sent += group.rate * (now - group.since)
+            group.rate, group.since = rate, now
+        if rate:
+            end = min(end, _end_time(group, flows[group.first_flow]))
+        else:
+            totals.stalled_group = group_index
+        for other in range(group.first_hop, group.end_hop):
+            link = links[hops[other].link]
+            link.unsettled -= group.flows
+            link.spare -= group.flows * rate
+            link.is_stale |= link.share > rate * _TIE
+    return max(end, now)
+
+
+def _end_time(group: Group, flow: Flow) -> float:
+    return group.since + (flow.goal - group.sent) / group.rate
+
+
+def _merge_flows(flows: Mapping[int, Flow], first: int, second: int) -> int:
+    """Merge two skew heaps of flows, ordered by goal, and return the root (Sleator & Tarjan, SICOMP 15(1), 1986)."""
+    parent = 0  # Row 0 holds the root as its left child.
+    while first and second:
+        if flows[second].goal < flows[first].goal:
+            first, second = second, first
+        flows[parent].left = parent = first
+        first, flows[parent].right = flows[parent].right, flows[parent].left
+    flows[parent].left = first + second
+    return flows[0].left
+
+
+def _set_key(heap: Mapping[int, HeapRow], size: int, link: int, key: float) -> None:
+    position = heap[link].position
+    if key > heap[position].key:
+        _sift_down(heap, size, position, link, key)
+    elif key < heap[position].key:
+        while position > 1 and key < heap[position // 2].key:
+            _place(heap, position, heap[position // 2].link, heap[position // 2].key)
+            position //= 2
+        _place(heap, position, link, key)
+
+
+def _sift_down(heap: Mapping[int, HeapRow], size: int, position: int, link: int, key: float) -> None:
+    """Replace the entry at ``position`` and restore the heap order below it."""
+    while 2 * position <= size:
+        child = 2 * position
+        child += child < size and heap[child + 1].key < heap[child].key
+        if key <= heap[child].key:
+            break
+        _place(heap, position, heap[child].link, heap[child].key)
+        position = child
+    _place(heap, position, link, key)
+
+
+def _place(heap: Mapping[int, HeapRow], position: int, link: int, key: float) -> None:
+    heap[position].link, heap[position].key, heap[link].position = link, key, position
+
+
+#: The functions that :func:`advance` calls, which must be compiled with it.
+SUBROUTINES = (
+    _start_flows,
+    _finish_flows,
+    _add_to_group,
+    _open_link,
+    _open_dependent_links,
+    _fill_links,
+    _saturate_link,
+    _end_time,
+    _merge_flows,
+    _set_key,
+    _sift_down,
+    _place,
+)

@@ -1,0 +1,179 @@
+"""The state of the flow kernel (:mod:`simdist.network.flow_kernel`), which runs interpreted or compiled.
+
+Loading numba and the compiled kernel takes longer than most simulations. A process therefore interprets the kernel
+until that has cost about as much, and then switches, also in the middle of a simulation. Both forms perform the same
+floating-point operations in the same order, so results do not depend on when it switches.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import fields
+from functools import cache, partial
+from operator import attrgetter
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from simdist.network import flow_kernel
+from simdist.network.array_types import Floats, Links
+from simdist.network.flow_tables import TABLES
+from simdist.network.max_min_fairness import Sharing
+
+#: The kernel work that this process may still interpret; initially about a second.
+interpreter_budget = 200_000
+#: The work after which compiled code returns to Python, so that Ctrl-C takes effect.
+_MAX_WORK_PER_CALL = 10**6
+
+# Compiled code indexes faster with unsigned integers, which need no check for negative values.
+_FIELD_DTYPES: dict[object, type] = {"int": np.uint32, "float": np.float64}
+_DTYPES = [np.dtype([(field.name, _FIELD_DTYPES[field.type]) for field in fields(row)], align=True) for row in TABLES]
+
+#: See :func:`simdist.network.flow_kernel.advance`.
+_Kernel = Callable[..., tuple[int, float, int, int]]
+
+
+@cache
+def _load_compiled_kernel() -> _Kernel:
+    """Compile the kernel, or load it from numba's cache on disk."""
+    import numba
+    from numba.extending import register_jitable
+
+    # The kernel allocates nothing, so it needs no reference counts, and it never divides by zero.
+    options = {"_nrt": False, "error_model": "numpy"}
+    for function in flow_kernel.SUBROUTINES:
+        register_jitable(**options, forceinline=True)(function)
+    dispatcher = numba.njit(**options)(flow_kernel.advance)
+    with suppress(RuntimeError):  # There is no writable cache folder.
+        dispatcher.enable_caching()
+    example = (*(np.zeros(1, dtype) for dtype in _DTYPES), np.zeros(1), array("d"), array("d"), 0.0, 0.0, False, 0)
+    # Call the compiled function directly, because dispatching on argument types takes longer than most events.
+    compiled: _Kernel = dispatcher.compile(tuple(map(numba.typeof, example)))
+    return compiled
+
+
+class FlowSolver:
+    """The flows that are sending over a set of links, and the times at which they send their last bits.
+
+    Args:
+        sharing: the link capacities.
+        start: absolute time of this solver's time zero, used to look up time-varying capacities.
+
+    Attributes:
+        next_event: time of the next completion or capacity change after the last :meth:`run`, or infinity.
+    """
+
+    def __init__(self, sharing: Sharing, start: float = 0.0) -> None:
+        self.next_event = math.inf
+        self._sharing = sharing
+        self._start = start
+        self._groups: dict[Links, int] = {}
+        self._starts = array("d")
+        self._finished = array("d")
+        self._active = self._hops = self._rows = 0
+        self._tables: list[Any] = []
+        self._is_compiled = False
+        self._kernel: _Kernel = flow_kernel.advance
+        # The capacities, the absolute time from which they hold, and the absolute and relative time of their next
+        # change. Both are stored because start + now can round to just below the absolute time.
+        self._capacities = sharing.capacities
+        self._since = self._until = start
+        self._change = 0.0
+
+    def add(self, key: int, links: Links, bits: float) -> None:
+        """Add a flow of a positive size over at least one link. It starts in the next :meth:`run`."""
+        group = self._groups.get(links)
+        if group is None:
+            if min(links) < 0 or max(links) >= len(self._capacities):  # Compiled code does not check indices.
+                raise IndexError(f"got a route over links {links}; expected indices below {len(self._capacities)}")
+            group = self._groups[links] = len(self._groups) + 1
+            self._hops += len(links)
+            self._starts.fromlist([key, group, bits, len(links), *links])
+        else:
+            self._starts.fromlist([key, group, bits, 0])
+        self._active += 1
+
+    def run(self, now: float, until: float) -> array[float]:
+        """Start the added flows at time ``now``, and simulate up to time ``until`` or the next capacity change.
+
+        ``now`` must not be after :attr:`next_event`. A long simulation returns early; call this again with
+        ``now = next_event`` to continue.
+
+        Returns:
+            The key and the end time of each flow that finished, in one flat array.
+
+        Raises:
+            RunError: if a flow needs a link that is down permanently.
+        """
+        global interpreter_budget
+        changed = self._change <= now
+        if changed:
+            self._look_up_capacities(now)
+        if self._active >= self._rows or self._hops >= self._rows or not (self._is_compiled or interpreter_budget > 0):
+            self._allocate_tables()
+        change = self._change
+        if self._is_compiled:
+            count, end, stalled, _ = self._kernel(now, until if until < change else change, changed, _MAX_WORK_PER_CALL)
+        else:
+            count, end, stalled, work = self._kernel(now, min(until, change), changed, interpreter_budget)
+            interpreter_budget -= work
+        del self._starts[:]
+        if stalled and change == math.inf:
+            self._sharing.refuse_standstill(list(self._groups)[stalled - 1], max(self._since, self._start + now))
+        self._active -= count
+        self.next_event = end if end < change or not self._active else change
+        return self._finished[: 2 * count]
+
+    def measure_usage(self) -> Floats:
+        """Return the bit/s in use on each link after the last :meth:`run`."""
+        used = [0.0] * self._capacities.size
+        groups = self._tables[1]
+        if self._is_compiled:
+            rates = (groups["flows"] * groups["rate"])[1 : len(self._groups) + 1].tolist()
+        else:
+            rates = [groups[index].flows * groups[index].rate for index in self._groups.values()]
+        for links, rate in zip(self._groups, rates, strict=True):
+            if rate:
+                for link in links:
+                    used[link] += rate
+        return np.array(used)
+
+    def _look_up_capacities(self, now: float) -> None:
+        self._since = max(self._start + now, self._until)
+        self._capacities = np.ascontiguousarray(self._sharing.capacities_at(self._since), dtype=np.float64)
+        self._until = self._sharing.next_change(self._since)
+        self._change = self._until - self._start
+        self._bind_kernel()
+
+    def _allocate_tables(self) -> None:
+        """Make room for all flows and routes, and switch to compiled code once the interpreter's budget is spent."""
+        rows = self._rows = max(self._rows, 2 * self._active, 2 * self._hops, 64)
+        self._finished = array("d", bytes(16 * rows))
+        if self._is_compiled or interpreter_budget <= 0:
+            links = self._capacities.size + 2
+            sizes = (links, rows, rows, rows, links, links, 1)
+            tables = [np.zeros(size, dtype) for size, dtype in zip(sizes, _DTYPES, strict=True)]
+            for new, old in zip(tables, self._tables, strict=False):
+                _copy_rows(new, old)
+            self._tables, self._is_compiled = tables, True
+        elif not self._tables:
+            self._tables = [defaultdict(row) for row in TABLES]
+        self._bind_kernel()
+
+    def _bind_kernel(self) -> None:
+        kernel: _Kernel = _load_compiled_kernel() if self._is_compiled else flow_kernel.advance
+        # A memoryview yields Python floats, which the interpreter handles faster than NumPy scalars.
+        capacities = self._capacities if self._is_compiled else self._capacities.data
+        self._kernel = partial(kernel, *self._tables, capacities, self._starts, self._finished)
+
+
+def _copy_rows(new: npt.NDArray[Any], old: npt.NDArray[Any] | Mapping[int, Any]) -> None:
+    if isinstance(old, np.ndarray):
+        new[: len(old)] = old
+    else:
+        new[list(old)] = list(map(attrgetter(*new.dtype.names or ()), old.values()))
