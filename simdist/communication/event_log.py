@@ -45,12 +45,16 @@ class EventLog:
 
     def add(self, worker: int, turn: WorkerTurn) -> None:
         """Append the steps that a worker completed, and the requests that it issued, since it was last resumed."""
-        if turn.reports:
-            self.reports[worker][len(self.wave_indices[worker])] = list(turn.reports)
+        self.add_reports(worker, turn.reports)
         if turn.ops is None:
             self.ended.add(worker)
             return
         self.wave_indices[worker].append(self.intern_wave(turn.ops))
+
+    def add_reports(self, worker: int, reports: Sequence[StepMetrics]) -> None:
+        """Append steps that a worker completed after its last logged wave."""
+        if reports:
+            self.reports[worker].setdefault(len(self.wave_indices[worker]), []).extend(reports)
 
     def intern_wave(self, ops: WaveOps) -> int:
         """Return the index in ``waves`` of a set of requests issued together, appending the set if it is new."""

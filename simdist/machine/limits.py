@@ -47,7 +47,7 @@ PLANNED_PASS_LIMIT = CountLimit(
     1000, "passes to plan (steps x accumulate)", "each takes about 0.1 s and they are identical"
 )
 PLANNED_WORKER_PASS_LIMIT = CountLimit(
-    4096, "passes to plan (workers x steps x accumulate)", "each worker is simulated separately"
+    262_144, "passes to plan (workers x steps x accumulate)", "each worker has its own simulated clock"
 )
 SWEEP_POINT_LIMIT = CountLimit(
     10_000, "combinations", "each is a separate run, and all are validated before the first one starts"

@@ -45,10 +45,12 @@ class EventActor(Actor):
             return WorkerFailure(error)
         return None
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput] | WorkerFailure:
+    def resume(
+        self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool
+    ) -> list[WorkerOutput] | WorkerFailure:
         """Resume workers with the data they were waiting for, and return their next requests."""
         try:
-            return self.block.resume(deliveries)
+            return self.block.resume(deliveries, timed)
         except SimdistError as error:
             return WorkerFailure(error)
 
@@ -96,11 +98,11 @@ class RayEventEngine(EventEngine):
         self._group.start(EventActor, *self._actor_args)
         self._group.call("start", *self._start_args)
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool = True) -> list[WorkerOutput]:
         by_actor: dict[int, dict[int, tuple[Delivery, ...] | None]] = defaultdict(dict)
         for worker, answers in deliveries.items():
             by_actor[self._owner[worker]][worker] = answers
-        references = [self._group.submit_one(actor, "resume", batch) for actor, batch in by_actor.items()]
+        references = [self._group.submit_one(actor, "resume", batch, timed) for actor, batch in by_actor.items()]
         requests: list[list[WorkerOutput]] = self._group.wait_for(references, list(by_actor))
         return sorted((request for block in requests for request in block), key=lambda request: request.worker)
 

@@ -267,8 +267,8 @@ def build_program(scenario: Scenario, job: Job) -> Program:
 
 def build_script(scenario: Scenario, job: Job) -> ProgramSpec:
     """Bundle the workers' training loop with the step count and whether its results are independent of timing."""
-    program = build_program(scenario, job)
-    return ProgramSpec(program, scenario.steps, scenario.schedule.timeless, select_device(scenario))
+    program, engine, timeless = build_program(scenario, job), scenario.engine, scenario.schedule.timeless
+    return ProgramSpec(program, scenario.steps, timeless, select_device(scenario), engine.stacked, engine.chunk)
 
 
 def is_paced(scenario: Scenario) -> bool:

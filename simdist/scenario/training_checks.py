@@ -90,9 +90,12 @@ def check_lockstep(scenario: Any) -> None:
         cause = f"optimizer {OPTIMIZER.name(scenario.optimizer)!r}, whose messages differ between independent replicas"
     else:
         cause = "engine.lockstep false"
-    if engine.stacked:
+    if engine.stacked and not schedule.timeless:
         key = "engine.name" if engine.name == "stacked" else "engine.block"
-        raise ValueError(f"{key}: got 'stacked' with {cause}; expected 'inline'")
+        raise ValueError(
+            f"{key}: got 'stacked' with schedule {schedule.name!r}, whose workers run one at a time in the order of "
+            "simulated time; expected 'inline'"
+        )
     if schedule.uniform and schedule.nonblocking:
         raise ValueError(
             f"schedule.name: got {schedule.name!r} with {cause}. Non-blocking collectives need all workers to issue "

@@ -8,7 +8,7 @@ program with those results restores it exactly. In-flight payloads are saved as 
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
@@ -45,6 +45,9 @@ class SavedWorker(NamedTuple):
         state: The program state after that step, as plain data.
         since: The results of the requests issued since that step, one tuple per suspension of the worker.
         sent: Total number of messages that the worker has sent.
+        gradients: For each forward and backward pass since that step, its result as plain data if it was batched with
+            those of other workers, and otherwise None.
+        offering: Whether the worker waits for a further such pass.
     """
 
     worker: int
@@ -52,6 +55,8 @@ class SavedWorker(NamedTuple):
     state: PlainData
     since: list[tuple[Any, ...]]
     sent: int
+    gradients: Sequence[Any] = ()
+    offering: bool = False
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from torch import Tensor
@@ -11,18 +11,20 @@ from torch import Tensor
 from simdist.engines.checkpoint_state import SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import BaseEngine, peak_rss_bytes
-from simdist.engines.event.block import Delivery, EventBlock, ProgramSpec, WorkerOutput
+from simdist.engines.event.block import Delivery, EventBlock, ProgramSpec, WorkerOutput, make_event_block
 from simdist.engines.event.checkpoint_state import PayloadRefs
-from simdist.engines.inline import inline_worker
-from simdist.program import MeshShape, Worker
+from simdist.program import MeshShape
 
 
 class EventEngine(BaseEngine):
     """An engine that hosts the worker coroutines of an event-driven run."""
 
     @abstractmethod
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
-        """Resume workers with the data they were waiting for and return their next requests, in worker order."""
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool = True) -> list[WorkerOutput]:
+        """Resume workers with the data they were waiting for and return their next requests, in worker order.
+
+        See :meth:`EventBlock.resume` for ``timed``.
+        """
 
     @abstractmethod
     def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
@@ -46,22 +48,11 @@ class EventEngine(BaseEngine):
 
 
 class LocalEventEngine(EventEngine):
-    """An event-driven engine that runs all workers in the current process.
+    """An event-driven engine that runs all workers in the current process."""
 
-    Args:
-        handle: Creates a :class:`Worker` from the mesh shape, the worker index and the seed.
-    """
-
-    def __init__(
-        self,
-        script: ProgramSpec,
-        mesh: MeshShape,
-        wiring: WireCodecs,
-        seed: int,
-        handle: Callable[[MeshShape, int, int], Worker] = inline_worker,
-    ) -> None:
+    def __init__(self, script: ProgramSpec, mesh: MeshShape, wiring: WireCodecs, seed: int) -> None:
         self._all = range(mesh.workers)
-        self._make = partial(EventBlock, script, [handle(mesh, index, seed) for index in self._all], wiring)
+        self._make = partial(make_event_block, script, mesh, self._all, wiring, seed)
         self._block: EventBlock | None = None
 
     @property
@@ -72,8 +63,8 @@ class LocalEventEngine(EventEngine):
     def start(self) -> None:
         self._block = self._make()
 
-    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None]) -> list[WorkerOutput]:
-        return self.block.resume(deliveries)
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool = True) -> list[WorkerOutput]:
+        return self.block.resume(deliveries, timed)
 
     def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
         yield SerializedBlock(self._all, self.block.save(parcels))

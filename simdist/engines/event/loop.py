@@ -4,6 +4,10 @@ As in SimPy and SimGrid, each iteration runs every ready worker until it issues 
 virtual clock, and advances the clock to the next time at which a worker can be resumed with its results. Wall-clock
 completion order is never used, so results are identical in one process and on any number of Ray actors.
 
+If results do not depend on time, the clock only matches messages and collectives, and computations bypass it. A worker
+may then also wait for its gradients, which it logs as an empty wave. Such workers are resumed together once no other
+worker can proceed, so the batches depend on the programs alone and are the same after a resume.
+
 All worker actions are logged. Replaying the log brings the loop back to a checkpoint without running any worker.
 """
 
@@ -13,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
-from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, SleepOp, WaveOps
 from simdist.communication.event_log import EventLog, StepMetrics, WorkerTurn
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup
@@ -47,6 +51,7 @@ class EventLoop:
         parcels: References to the payloads in flight at the end of the log, keyed by the request that sent them.
         hold: Called with the simulated time after every clock advance. A run slowed to real time sleeps in this
             callback.
+        timed: Whether the times on ``timeline`` matter. If not, computations are not submitted to it or reported.
 
     Attributes:
         awake: The workers that are ready to resume, with the results of their requests.
@@ -61,6 +66,7 @@ class EventLoop:
         transcript: EventLog,
         parcels: Mapping[OpPosition, Any] | None = None,
         hold: Callable[[float], None] | None = None,
+        timed: bool = True,
     ) -> None:
         self._engine = engine
         self._timeline = timeline
@@ -68,6 +74,8 @@ class EventLoop:
         self._transcript = transcript
         self._before = dict(parcels or {})
         self._hold = hold
+        self._timed = timed
+        self._batched: list[int] = []
         workers = len(transcript.wave_indices)
         self._turns = [0] * workers
         self._steps = [1] * workers
@@ -91,37 +99,73 @@ class EventLoop:
         Raises:
             DeadlockError: If the workers are deadlocked.
         """
-        for worker, turn in self._next_turns().items():
+        turns = self._replay_turns() if self.replaying else self._resume_workers()
+        for worker, turn in turns.items():
             for report in turn.reports:
                 self._steps[worker] = report[0] + 1
                 self._listener.on_report(worker, report)
             if turn.ops is not None:
-                self._listener.on_requests(worker, self._steps[worker], turn.ops)
-                self._timeline.submit(worker, turn.ops, self._steps[worker])
-        self.awake = {
-            woken.worker: woken.results for woken in advance_timeline(self._timeline, self._listener, self._hold)
-        }
+                self._submit(worker, turn.ops)
+        if self._timed:
+            self.awake |= _by_worker(advance_timeline(self._timeline, self._listener, self._hold))
+        else:
+            self._wake_all()
+        self.awake = dict(sorted(self.awake.items()))
 
-    def _next_turns(self) -> dict[int, WorkerTurn]:
-        """Return the next action of every ready worker, from the log or by resuming the worker."""
-        turns, live = {}, {}
-        for worker, answers in self.awake.items():
+    def _submit(self, worker: int, ops: WaveOps) -> None:
+        if not self._timed:
+            if not ops:
+                self._batched.append(worker)
+                return
+            if all(isinstance(op, (ComputeOp, SleepOp)) for op in ops):
+                self.awake[worker] = (None,) * len(ops)
+                return
+            self._timeline.skip_to(worker, self._turns[worker] - 1)
+        self._listener.on_requests(worker, self._steps[worker], ops)
+        self._timeline.submit(worker, ops, self._steps[worker])
+
+    def _wake_all(self) -> None:
+        """Wake every worker whose requests can complete or, if there is none, those that wait for gradients."""
+        while woken := advance_timeline(self._timeline, self._listener, None, bool(self.awake or self._batched)):
+            self.awake |= _by_worker(woken)
+        if not self.awake:
+            self.awake, self._batched = dict.fromkeys(self._batched, ()), []
+
+    def _replay_turns(self) -> dict[int, WorkerTurn]:
+        """Return the next logged action of the ready workers. Those at the end of their log stay ready."""
+        turns = {}
+        for worker in list(self.awake):
             turn = self._transcript.get_turn(worker, self._turns[worker])
-            if turn is None:
-                live[worker] = None if answers is None else tuple(map(self._delivery, answers))
-            else:
+            if turn is not None:
                 turns[worker] = turn
-                place = OpPosition(worker, self._turns[worker], 0)
-                parcels = [self._before.get(place._replace(item=item)) for item in range(len(turn.ops or ()))]
-                self._keep(worker, turn, parcels)
+                places = (OpPosition(worker, self._turns[worker], item) for item in range(len(turn.ops or ())))
+                self._keep(worker, turn, [self._before.pop(place, None) for place in places])
+                self._release(self.awake.pop(worker))
+        return turns
+
+    def _resume_workers(self) -> dict[int, WorkerTurn]:
+        """Resume the ready workers, and log and return their next actions."""
+        turns, deliveries = {}, dict[int, Any]()
+        shared: dict[int, Any] = {}  # by id(result), since all ranks of a collective get the same delivery
+        for worker, answers in self.awake.items():
+            for answer in answers or ():
+                if id(answer) not in shared:
+                    shared[id(answer)] = self._delivery(answer)
+            deliveries[worker] = None if answers is None else tuple(shared[id(answer)] for answer in answers)
             self._release(answers)
-        for output in self._engine.resume(live) if live else ():
+        del shared
+        for output in self._engine.resume(deliveries, self._timed) if deliveries else ():
+            worker = output.worker
             for row in output.observed:
-                self._listener.on_diagnostic(output.worker, self._steps[output.worker], row)
-            turns[output.worker] = turn = WorkerTurn(output.reports, output.ops)
-            self._transcript.add(output.worker, turn)
-            self._keep(output.worker, turn, output.parcels)
-        return dict(sorted(turns.items()))
+                self._listener.on_diagnostic(worker, self._steps[worker], row)
+            for ops in output.passed:
+                self._transcript.add(worker, WorkerTurn((), ops))
+            self._turns[worker] += len(output.passed)
+            turns[worker] = turn = WorkerTurn(output.reports, output.ops)
+            self._transcript.add(worker, turn)
+            self._keep(worker, turn, output.parcels)
+        self.awake = {}
+        return turns
 
     # -- payloads -----------------------------------------------------------------------------------------------------
 
@@ -157,12 +201,19 @@ class EventLoop:
                         del self.parcels[place]
 
 
+def _by_worker(woken: list[Wakeup]) -> dict[int, tuple[OpResult, ...] | None]:
+    return {wakeup.worker: wakeup.results for wakeup in woken}
+
+
 def advance_timeline(
-    timeline: EventClock, listener: EventListener, hold: Callable[[float], None] | None
+    timeline: EventClock, listener: EventListener, hold: Callable[[float], None] | None, more_to_come: bool = False
 ) -> list[Wakeup]:
-    """Advance the clock until a worker is ready, report the completed events, and return the ready workers."""
+    """Advance the clock until a worker is ready, report the completed events, and return the ready workers.
+
+    See :meth:`EventClock.advance` for ``more_to_come``.
+    """
     try:
-        return timeline.advance()
+        return timeline.advance(more_to_come)
     finally:  # Record the completed events even after a deadlock.
         if hold is not None:
             hold(timeline.now)

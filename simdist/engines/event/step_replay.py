@@ -59,17 +59,26 @@ class StepReplay:
         self._turns = [0] * len(self._awake)
         self._steps = [1] * len(self._awake)
         self._cut_off = False
+        #: The log's waves without their diagnostics.
+        self._waves: list[WaveOps] = []
 
-    def run(self) -> None:
-        """Replay until all programs have finished or the log is exhausted."""
+    def run(self, complete: bool = False) -> None:
+        """Replay until all programs have finished or the log is exhausted.
+
+        Args:
+            complete: Whether the log will not grow, so that its incomplete steps are replayed as well.
+
+        Raises:
+            DeadlockError: If the workers are deadlocked.
+        """
+        self._cut_off |= complete
         while self.turn():
             pass
 
     def run_incomplete_steps(self) -> None:
         """Replay incomplete steps as well, so that the preceding steps of an aborted run get their times."""
-        self._cut_off = True
         with suppress(DeadlockError):  # The other workers wait for the one that failed.
-            self.run()
+            self.run(complete=True)
 
     def turn(self) -> bool:
         """Submit the next step of each ready worker and advance the clock. Return False if there is none to replay yet.
@@ -112,8 +121,9 @@ class StepReplay:
             self._transcript.reports[worker],
             self._turns[worker],
         )
-        end = next((turn for turn in range(first + 1, len(asked) + 1) if turn in reports), len(asked) + 1)
-        waves = (_without_diagnostics(self._transcript.waves[number]) for number in asked[first:end])
+        end = next(filter(reports.__contains__, range(first + 1, len(asked) + 1)), len(asked) + 1)
+        self._waves += map(_without_diagnostics, self._transcript.waves[len(self._waves) :])
+        waves = map(self._waves.__getitem__, asked[first:end])
         return _NextStep(reports.get(first, []), tuple(filter(None, waves)), end)
 
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
-from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
-from simdist.engines.dry_run import make_meta_worker, meta_random_mode
-from simdist.engines.event.engine import LocalEventEngine
-from simdist.engines.event.loop import EventLoop
+from simdist.engines.event.dry_run import EventDryRun
 from simdist.engines.event.step_replay import StepReplay
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
 from simdist.program.mesh import parse_axis
@@ -25,7 +23,6 @@ from simdist.runs.estimate.steps import (
     translate_meta_errors,
 )
 from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.event.record import DiagnosticsListener, build_instant_timeline
 from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
 from simdist.timing.event.types import Event
 
@@ -67,27 +64,26 @@ class _WorkerAccounting(StepAccounting):
 def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
     """Estimate the steps of a run whose workers issue different operations, by running every worker.
 
+    Workers share the calls that are the same for all of them, such as the local training step.
     The operations must not depend on timing.
     """
     mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
     PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
-    script, recording, timeline = build_script(scenario, job), EventLog(mesh.workers), build_timeline(scenario)
-    pricer = build_step_simulator(scenario)
+    timeline, pricer = build_timeline(scenario), build_step_simulator(scenario)
     ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
     accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
-    engine = LocalEventEngine(script, mesh, build_wiring(scenario), seed, make_meta_worker)
-    with translate_meta_errors(scenario), meta_random_mode(), engine:
-        EventLoop(
-            engine, build_instant_timeline(mesh.replicas, mesh.shards), DiagnosticsListener(accounting), recording
-        ).run()
-        held = [
-            script.program.held(make_meta_worker(mesh, worker, seed), engine.block.state(worker)) for worker in workers
-        ]
+
+    def step_kind(step: int) -> Hashable:
+        return scenario.schedule.kind(step), job.updates_average(step), job.measures(step)
+
+    dry_run = EventDryRun(build_script(scenario, job), mesh, build_wiring(scenario), seed, step_kind)
+    with translate_meta_errors(scenario):
+        held, recording = dry_run.run(), dry_run.log
     flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
     accounting.follow(
-        busiest := max(workers, key=lambda worker: sum(flops[wave] for wave in recording.wave_indices[worker]))
+        busiest := max(workers, key=lambda worker: sum(map(flops.__getitem__, recording.wave_indices[worker])))
     )
-    StepReplay(timeline, accounting, recording).run()
+    StepReplay(timeline, accounting, recording).run(complete=True)
     accounting.finish(None)
     accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
     ops, times = [], []

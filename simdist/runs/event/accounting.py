@@ -156,6 +156,8 @@ class StepAccounting(EventAccounting):
         self._in_flight: Counter[int] = Counter()
         self._sent: Counter[int] = Counter()
         self._reports: dict[int, dict[int, _StepEnd]] = defaultdict(dict)
+        #: All workers with a lower index have finished the next step to record, or have exited.
+        self._finished = 0
         self._hidden = [0.0] * self.workers
         self._transfers: list[tuple[int, Event, LedgerEntry]] = []
 
@@ -186,15 +188,19 @@ class StepAccounting(EventAccounting):
 
     def _is_complete(self, step: int) -> bool:
         reports = self._reports[step]
-        if not reports or self._in_flight[step] or len(reports) + len(self._exited) < self.workers:
+        if not reports or self._in_flight[step]:
             return False
-        return len(reports.keys() | self._exited.keys()) == self.workers
+        # Resume the scan where it last stopped, because this runs after every event.
+        while self._finished in reports or self._finished in self._exited:
+            self._finished += 1
+        return self._finished == self.workers
 
     def _end_steps(self) -> None:
         step = self.step + 1
         while step <= self.last_step and self._is_complete(step):
             ends = [end for _, end in sorted({**self._exited, **self._reports.pop(step)}.items())]
             del self._in_flight[step]
+            self._finished = 0
             seconds = max(self._seconds, *(end.seconds for end in ends))
             busy = sum(end.busy for end in ends) / self.workers
             metrics = _mean([{**end.numbers, "hidden_comm_seconds": end.hidden} for end in ends])

@@ -70,7 +70,8 @@ class EventRecord:
         self._timing_loop: StepReplay | None = None
         if isinstance(self.accounting, StepAccounting):
             free = build_instant_timeline(scenario.mesh.replicas, scenario.mesh.shards)
-            self._value_loop = EventLoop(engine, free, DiagnosticsListener(self.accounting), self.program, parcels)
+            listener = DiagnosticsListener(self.accounting)
+            self._value_loop = EventLoop(engine, free, listener, self.program, parcels, timed=False)
             self._timing_loop = StepReplay(self._timeline, self.accounting, self.program, hold)
         else:
             self._value_loop = EventLoop(engine, self._timeline, self.accounting, self.program, parcels, hold)

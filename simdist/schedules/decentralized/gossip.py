@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.parallelism.replica_statistics import average_buffers, measure_replica_drift
 from simdist.program import MeshShape, Worker
+from simdist.program.offers import uniform
 from simdist.program.program import Program, Report
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import PositiveInt
@@ -55,6 +55,10 @@ class Gossip(Schedule):
     def cycle_on(self, mesh: MeshShape) -> int:
         return self.every * (max(1, mesh.replicas.bit_length() - 1) if self.graph == "exponential" else 1)
 
+    def kind(self, step: int) -> Hashable:
+        # The exponential graph has other peers in each round of its cycle, whose length depends on the mesh.
+        return step % self.every == 0 and (step if self.graph == "exponential" else -1)
+
     def averages(self, axis: str, job: Job) -> Job:
         return job.restrict_to_replica()
 
@@ -85,47 +89,60 @@ class GossipProgram(Program):
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
         communicates, adapts_first = step % self.settings.every == 0, self.settings.order == "adapt_combine"
-        before, averages = self.local_shards(state), state.averages
+        averages = state.averages
         if communicates and not adapts_first:
-            await self.send_to_neighbors(worker, before, step)
+            sent = await self.send_to_neighbors(worker, state, step)
         state, report = await self.replica.train(worker.within("shards"), state, step)
         if communicates:
-            sent = self.local_shards(state) if adapts_first else before
             if adapts_first:
-                await self.send_to_neighbors(worker, sent, step)
+                sent = await self.send_to_neighbors(worker, state, step)
             state = await self.mix_with_neighbors(worker, state, sent, step)
             state = self.replica.update_average(worker, state, averages, step)
         if self.job.evaluates(step):
-            report["replica_drift"] = await measure_replica_drift(worker, state.params)
-            report |= await self.replica.losses(worker, await self.parameters(worker, state), state)
+            report |= await self.evaluate(worker, state)
         return state, report
+
+    @uniform
+    async def evaluate(self, worker: Worker, state: WorkerState) -> Report:
+        """Return the replicas' drift and the validation losses that ``evaluation.of`` selects."""
+        drift = await measure_replica_drift(worker, state.params)
+        return {
+            "replica_drift": drift,
+            **await self.replica.losses(worker, await self.parameters(worker, state), state),
+        }
 
     def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
         return self.replica.held(worker, state)
 
-    def local_shards(self, state: WorkerState) -> Values:
-        """Return this worker's shards of the updated parameters."""
-        return self.replica.layout.unstack(state.params)
-
-    async def send_to_neighbors(self, worker: Worker, rows: Values, step: int) -> None:
-        """Send parameter shards to the neighbors without blocking."""
-        x = torch.cat([part.flatten() for part in rows.values()])
+    async def send_to_neighbors(self, worker: Worker, state: WorkerState, step: int) -> Tensor:
+        """Send the parameter shards to the neighbors without blocking, and return them as the flat tensor sent."""
+        x = await self._flatten(worker, state.params)
         sender = worker.labelled("gossip", "params", "params")
         for neighbor in mixing_weights(self.settings, self.job.mesh.replicas, self.replica_index(worker), step, "to"):
             await sender.send(self.peer_index(worker, neighbor), x, tag="gossip", wait=False)
+        return x
 
-    async def mix_with_neighbors(
-        self, worker: Worker, state: WorkerState, sent_shards: Values, step: int
-    ) -> WorkerState:
+    async def mix_with_neighbors(self, worker: Worker, state: WorkerState, sent: Tensor, step: int) -> WorkerState:
         """Receive each neighbor's shards and add ``weight * (received - sent)`` to the current parameters."""
-        rows = self.local_shards(state)
-        sizes = [x.numel() for x in sent_shards.values()]
         weights = mixing_weights(self.settings, self.job.mesh.replicas, self.replica_index(worker), step, "from")
-        for neighbor, weight in weights.items():
-            message = await worker.receive(self.peer_index(worker, neighbor), tag="gossip")
-            for (name, sent), received in zip(sent_shards.items(), message.tensor.split(sizes), strict=True):
-                rows[name] = rows[name] + weight * (received.view(sent.shape) - sent)
-        return state._replace(params=self.replica.layout.stack(rows))
+        received = [(await worker.receive(self.peer_index(worker, j), tag="gossip")).tensor for j in weights]
+        return state._replace(params=await self._mix(worker, state.params, sent, received, list(weights.values())))
+
+    @uniform
+    async def _flatten(self, worker: Worker, params: list[Tensor]) -> Tensor:
+        return torch.cat([part.flatten() for part in self.replica.layout.unstack(params).values()])
+
+    @uniform
+    async def _mix(
+        self, worker: Worker, params: list[Tensor], sent: Tensor, received: list[Tensor], weights: list[float]
+    ) -> list[Tensor]:
+        rows = self.replica.layout.unstack(params)
+        sizes = [row.numel() for row in rows.values()]
+        # One parameter at a time, so that the intermediate values stay in the CPU's cache.
+        for name, own, *others in zip(rows, *(x.split(sizes) for x in (sent, *received)), strict=True):
+            for other, weight in zip(others, weights, strict=True):
+                rows[name] = (other - own).mul_(weight).view(rows[name].shape).add_(rows[name])
+        return self.replica.layout.stack(rows)
 
     def replica_index(self, worker: Worker) -> int:
         assert worker.index is not None, "gossip does not support stacked cohorts"
@@ -136,6 +153,7 @@ class GossipProgram(Program):
         assert worker.index is not None
         return self.job.mesh.group("replicas", worker.index)[replica]
 
+    @uniform
     async def parameters(self, worker: Worker, state: WorkerState) -> dict[str, Tensor]:
         """Return the mean of the replicas' full parameters and buffers."""
         replicas = worker.mesh.measuring().replicas
@@ -152,7 +170,7 @@ def mixing_weights(
         hop = 2 ** ((step // settings.every - 1) % (replicas.bit_length() - 1))
         return {(me + (hop if way == "to" else -hop)) % replicas: 0.5}
     neighbors = graph_neighbors(settings.graph, replicas, me)
-    return {j: 1 / (1 + max(len(neighbors), len(graph_neighbors(settings.graph, replicas, j)))) for j in neighbors}
+    return {j: 1 / (1 + max(len(neighbors), _degree(settings.graph, replicas, j))) for j in neighbors}
 
 
 def graph_neighbors(graph: Graph, replicas: int, me: int) -> list[int]:
@@ -163,4 +181,10 @@ def graph_neighbors(graph: Graph, replicas: int, me: int) -> list[int]:
     """
     if graph == "ring":
         return sorted({(me - 1) % replicas, (me + 1) % replicas})
-    return [other for other in range(replicas) if other != me and (graph == "complete" or 0 in (me, other))]
+    return [0] if graph == "star" and me != 0 else [other for other in range(replicas) if other != me]
+
+
+def _degree(graph: Graph, replicas: int, me: int) -> int:
+    if graph == "ring":
+        return min(2, replicas - 1)
+    return 1 if graph == "star" and me != 0 else replicas - 1

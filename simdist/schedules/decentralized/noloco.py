@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from functools import lru_cache
 from typing import ClassVar
 
 import torch
@@ -15,6 +16,7 @@ from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import OuterLoopState
 from simdist.program import Worker, together
+from simdist.program.offers import uniform
 from simdist.program.random import stream
 from simdist.schedules.local.base import LocalProgram
 from simdist.schedules.local.elastic_state import check_group_sizes, regroup_compression, tracks_group_mean
@@ -54,7 +56,7 @@ class NoLoCo(OuterLoopSchedule):
         return SGD(lr=self.lr, momentum=self.momentum)
 
     def kind(self, step: int) -> Hashable:
-        return step  # the groups differ in every round
+        return step % self.every == 0 and step  # the groups differ in every round
 
     def draw_groups(self, replicas: int, seed: int, step: int) -> list[list[int]]:
         """Return the groups that synchronize after ``step``, which partition the replicas."""
@@ -72,6 +74,7 @@ class NoLoCoProgram(OuterLoopProgram):
     def __init__(self, job: Job, settings: NoLoCo) -> None:
         super().__init__(job, settings)
         self.settings = settings
+        self._groups = lru_cache(maxsize=16)(self._map_groups)
         sizes = set(map(len, settings.draw_groups(job.mesh.replicas, job.seed, 0)))
         check_group_sizes(self.outer, sizes, "schedule.group_size")
         if (method := job.compressions.replicas) is not None and tracks_group_mean(self.outer.reduction):
@@ -83,9 +86,17 @@ class NoLoCoProgram(OuterLoopProgram):
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
         if not self.ends_round(step):
             return state
-        settings, replicas = self.settings, worker.mesh.replicas
-        groups = settings.draw_groups(replicas.size, worker.seed, step)
-        group = worker.among(next(members for members in groups if replicas.index in members))
+        replicas = worker.mesh.replicas
+        assert replicas.index is not None
+        group = self._groups(replicas.size, worker.seed, step)[replicas.index]
+        return await self._step_with_group(worker.among(group), state, step)
+
+    def _map_groups(self, replicas: int, seed: int, step: int) -> dict[int, list[int]]:
+        return {replica: group for group in self.settings.draw_groups(replicas, seed, step) for replica in group}
+
+    @uniform
+    async def _step_with_group(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
+        settings, group = self.settings, worker
         state = regroup_compression(self.outer, group, state)
         slow = self.outer.layout.unstack(state.anchor)
         weight = 1.0 if settings.pull is None else settings.pull / settings.lr

@@ -44,6 +44,7 @@ from simdist.timing.event.submissions import (
     PendingCollective,
     PreparedWaves,
     Submission,
+    WavePatterns,
     describe_blocked,
     prepare_waves,
 )
@@ -102,6 +103,8 @@ class EventClock(GraphExecutor):
         self._overlap = overlap or NoOverlap()
         self._contention = ContentionModel(network, self._planner, compute)
         self._prepared = lru_cache(maxsize=4096)(self._prepare)
+        self._patterns = WavePatterns()
+        self._slowness = lru_cache(maxsize=256)(compute.slowness_at_step)
         self._passes: tuple[ComputeOp, ...] = ()
         self._mailbox = Mailbox(network, self._carrier, collectives.meets, self._count_in_flight)
         self._clocks = [0.0] * count if start is None else [float(time) for time in start]
@@ -166,10 +169,18 @@ class EventClock(GraphExecutor):
         """
         self._submit(worker, waves, step, step, 0)
 
-    def advance(self) -> list[Wakeup]:
+    def skip_to(self, worker: int, wave: int) -> None:
+        """Move a worker to the current time, with ``wave`` sets of operations counted as issued so far."""
+        self._waves[worker], self._clocks[worker] = wave, self.now
+
+    def advance(self, more_to_come: bool = False) -> list[Wakeup]:
         """Advance to the next time at which a worker's submission completes, and return the woken workers in order.
 
         Returns an empty list if no worker is waiting; all in-flight messages have arrived by then.
+
+        Args:
+            more_to_come: whether other workers will still submit operations. If so, an empty list is returned instead
+                of reporting a deadlock.
 
         Raises:
             DeadlockError: if workers are waiting but no further event can occur.
@@ -182,7 +193,7 @@ class EventClock(GraphExecutor):
                 return [self._wake(worker) for worker in sorted(self._complete)]
             upcoming = self._carrier.next_time()
             if upcoming is None:
-                if self._submissions:
+                if self._submissions and not more_to_come:
                     raise DeadlockError(
                         f"deadlock at {self.now:.6g} simulated seconds: "
                         + "; ".join(describe_blocked(self._submissions))
@@ -196,7 +207,8 @@ class EventClock(GraphExecutor):
 
     # -- graphs -----------------------------------------------------------------------------------------------------
 
-    def _prepare(self, waves: StepOps) -> PreparedWaves:
+    def _prepare(self, patterns: tuple[int, ...]) -> PreparedWaves:
+        waves = tuple(self._patterns.waves[number] for number in patterns)
         self._passes = self._compute.check_same_passes(waves, self._passes)
         return prepare_waves(waves, self._overlap, self._compute, self._contention)
 
@@ -205,13 +217,10 @@ class EventClock(GraphExecutor):
         assert self._clocks[worker] >= self.now, (
             f"worker {worker} is {self.now - self._clocks[worker]} s behind the clock"
         )
-        prepared, slowness, wave = (
-            self._prepared(waves),
-            self._compute.slowness_at_step(turn)[worker],
-            self._waves[worker],
-        )
+        prepared = self._prepared(tuple(map(self._patterns.number, waves)))
+        slowness, wave = self._slowness(turn)[worker], self._waves[worker]
         answers = dict.fromkeys(OpPosition(worker, wave, item) for item in range(answered))
-        self._submissions[worker] = Submission(worker, step, wave, prepared, slowness, answers)
+        self._submissions[worker] = Submission(worker, step, wave, waves, prepared, slowness, answers)
         self._waves[worker] += len(waves)
         graph, seconds = prepared.costs.graph, prepared.costs.scale_durations([slowness])[:, 0].tolist()
         begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
@@ -253,7 +262,7 @@ class EventClock(GraphExecutor):
 
     def _communicate(self, worker: int, number: int) -> None:
         task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
-        op, place = task.ops[0], waiting.place(task.places[0])
+        op, place = task.collective or waiting.message_op(number), waiting.place(task.places[0])
         joined = waiting.talks[number] = []
         if isinstance(op, SendOp):
             self._mailbox.send(op, place, partial(self._on_delivered, waiting, number, op, place, self.now))
@@ -292,7 +301,7 @@ class EventClock(GraphExecutor):
 
     def _start(self, fused: list[PendingCollective], free: bool) -> None:
         op, group = fused[0].op, fused[0].group
-        index = self._groups.by_axis[op.axis].index(group)
+        index = self._groups.index_of(op.axis, group[0])
         key = op.axis, op.op, 0 if free else sum(part.op.payload_bytes for part in fused), op.root
         segments = SegmentPipeline((), 1) if free else self._planner.build_pipeline(*key, index)
         was_idle = (

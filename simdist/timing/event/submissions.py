@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from simdist.communication.descriptors import (
     CollectiveOp,
@@ -18,6 +18,7 @@ from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.types import (
     Event,
+    Op,
     OpPosition,
     OpResult,
     format_op,
@@ -63,6 +64,7 @@ class Submission:
     worker: int
     step: int
     wave: int
+    waves: StepOps
     prepared: PreparedWaves
     slowness: float
     answers: dict[OpPosition, OpResult]
@@ -73,6 +75,11 @@ class Submission:
         """Convert an operation's position within this submission to its position in all that the worker issued."""
         wave, first = self.prepared.origins[at[0]]
         return OpPosition(self.worker, self.wave + wave, first + at[1])
+
+    def message_op(self, number: int) -> Op:
+        """Return the send or receive of task ``number`` as it was submitted, with its peer and tag."""
+        wave, item = self.prepared.costs.graph.tasks[number].places[0]
+        return self.waves[self.prepared.origins[wave][0]][item]
 
     def answer(self, place: OpPosition, answer: OpResult) -> None:
         if place in self.answers:
@@ -90,6 +97,43 @@ class PendingCollective:
     group: tuple[int, ...]
     turn: int
     present: dict[int, tuple[int, step_items.StepPosition]] = field(default_factory=dict)
+
+
+class WavePatterns:
+    """Numbers waves so that those that differ only in the peers and tags of their messages get the same number.
+
+    Such waves have the same task graph, so workers that exchange messages with different peers can share one.
+
+    Attributes:
+        waves: for each number, a wave with placeholders for its peers and tags.
+    """
+
+    #: The cache holds every wave that it has seen, so it is cleared at this size.
+    MAX_CACHED = 2**17
+
+    def __init__(self) -> None:
+        self.waves: list[WaveOps] = []
+        self._numbers: dict[WaveOps, int] = {}
+        # Keyed by identity, because logged waves are shared objects and hashing one is slow.
+        self._cache: dict[int, tuple[WaveOps, int]] = {}
+
+    def number(self, wave: WaveOps) -> int:
+        """Return the index of the wave's pattern in :attr:`waves`."""
+        if (cached := self._cache.get(id(wave))) is None:
+            pattern = tuple(map(_without_peer, wave))
+            number = self._numbers.setdefault(pattern, len(self.waves))
+            if number == len(self.waves):
+                self.waves.append(pattern)
+            if len(self._cache) == self.MAX_CACHED:
+                self._cache.clear()
+            cached = self._cache[id(wave)] = wave, number
+        return cached[1]
+
+
+def _without_peer(op: Op) -> Op:
+    if isinstance(op, SendOp):
+        return replace(op, to=0, tag="")
+    return ReceiveOp(None, None) if isinstance(op, ReceiveOp) else op
 
 
 def prepare_waves(
@@ -114,7 +158,7 @@ def describe_blocked(submissions: Mapping[int, Submission]) -> Iterator[str]:
     """Yield a description of each blocked operation, for the deadlock message."""
     for worker, waiting in sorted(submissions.items()):
         for number, collectives in waiting.talks.items():
-            op = waiting.prepared.costs.graph.tasks[number].ops[0]
+            op = None if collectives else waiting.message_op(number)
             if isinstance(op, SendOp):
                 yield f"worker {worker} waits for worker {op.to} to receive its message tagged {op.tag!r}"
             elif isinstance(op, ReceiveOp):

@@ -126,12 +126,16 @@ class MeshGroups:
     def _stack_groups(self, axis: str) -> NDArray[np.intp]:
         return np.array(self.by_axis[axis], dtype=np.intp)
 
-    def _map_workers(self, axis: str) -> dict[int, tuple[int, ...]]:
-        return {worker: group for group in self.by_axis[axis] for worker in group}
+    def _map_workers(self, axis: str) -> dict[int, int]:
+        return {worker: number for number, group in enumerate(self.by_axis[axis]) for worker in group}
+
+    def index_of(self, axis: str, worker: int) -> int:
+        """Return the index of ``worker``'s group among the groups of an axis."""
+        return self._of[axis][worker]
 
     def group_of(self, axis: str, worker: int) -> tuple[int, ...]:
         """Return the workers in the same group as ``worker`` along an axis, in group rank order."""
-        return self._of[axis][worker]
+        return self.by_axis[axis][self._of[axis][worker]]
 
 
 def format_op(op: CollectiveOp) -> str:

@@ -1,0 +1,155 @@
+"""The dry run of workers that are not in lockstep, which logs every worker's requests without computing values.
+
+A collective's result has a shape that follows from the request, so workers wait only for messages. Whether the workers'
+requests fit together is checked when the log is replayed on a clock.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from simdist.communication.descriptors import SendOp
+from simdist.communication.event_log import EventLog, WorkerTurn
+from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.dry_run import MetaRandomMode, collective_output_shape, make_meta_worker
+from simdist.engines.event.payloads import (
+    decode_message,
+    describe_collective,
+    describe_receive,
+    encode_message,
+    nonblocking_error,
+)
+from simdist.engines.event.runner import ProgramSpec, WorkerRunner
+from simdist.engines.event.shared_calls import SharedCalls
+from simdist.program import MeshShape
+from simdist.program.offers import UniformCall
+from simdist.program.requests import HandleEvent, Message, Receive, Request, Send
+
+
+class EventDryRun:
+    """Runs all workers of a program whose results do not depend on timing, on meta tensors.
+
+    Args:
+        step_kind: see :class:`simdist.engines.event.shared_calls.SharedCalls`.
+
+    Attributes:
+        log: the requests of all workers.
+    """
+
+    def __init__(
+        self, script: ProgramSpec, mesh: MeshShape, wiring: WireCodecs, seed: int, step_kind: Callable[[int], Hashable]
+    ) -> None:
+        self.log = EventLog(mesh.workers)
+        self._script = script
+        self._wiring = wiring
+        self._workers = [make_meta_worker(mesh, index, seed) for index in range(mesh.workers)]
+        # Active only while a program runs, because it slows down every access to a tensor.
+        self._mode = MetaRandomMode()
+        self._shared = SharedCalls(self.log, self._resolve, self._mode, step_kind)
+        #: Messages not yet received, by (sender, receiver, tag).
+        self._channels: dict[tuple[int | None, int, str | None], deque[Message]] = defaultdict(deque)
+        self._encoded: dict[Hashable, tuple[SendOp, Tensor]] = {}
+        #: The results so far of each worker that waits for a message. A pending receive stands for its own result.
+        self._blocked: dict[int, list[Any]] = {}
+        self._ready = deque[int]()
+
+    def run(self) -> list[dict[str, float]]:
+        """Run the workers until each has finished or is deadlocked, and return the bytes that each one holds."""
+        runners = []
+        try:
+            for worker in self._workers:
+                worker.ops.offers_uniform_calls = True
+                with self._mode:
+                    runners.append(runner := WorkerRunner(self._script, worker, self._share_without_requests))
+                    runner.send(None)
+                self._advance(runner)
+                while self._ready:
+                    self._receive(runners[self._ready.popleft()])
+            return [self._script.program.held(runner.worker, runner.state) for runner in runners]
+        finally:
+            for runner in runners:
+                runner.coroutine.close()
+
+    def _share_without_requests(self, call: UniformCall) -> tuple[Any] | None:
+        shared = self._shared.call(call)
+        return None if shared is None or shared[0] else (shared[1],)
+
+    def _advance(self, runner: WorkerRunner) -> None:
+        """Log and answer a worker's requests until it finishes or waits for a message that has not been sent."""
+        log, index = self.log, runner.index
+        while True:
+            runner.worker.observations.clear()
+            log.add_reports(index, runner.take_reports())
+            if runner.ended:
+                log.add(index, WorkerTurn((), None))
+                return
+            answers: tuple[Any, ...] | None = None
+            if isinstance(runner.offer, UniformCall):
+                if (shared := self._shared.call(runner.offer)) is not None:
+                    log.wave_indices[index].extend(shared[0])
+                    answers = (shared[1],)
+            else:
+                with self._mode:
+                    resolved = [self._issue(runner, request) for request in runner.wave]
+                log.add(index, WorkerTurn((), tuple(op for op, _ in resolved)))
+                if (answers := self._match(index, [answer for _, answer in resolved])) is None:
+                    return
+            with self._mode:
+                runner.send(answers)
+
+    def _receive(self, runner: WorkerRunner) -> None:
+        if runner.index in self._blocked and (answers := self._match(runner.index, self._blocked.pop(runner.index))):
+            with self._mode:
+                runner.send(answers)
+            self._advance(runner)
+
+    def _match(self, worker: int, answers: list[Any]) -> tuple[Any, ...] | None:
+        """Replace the receives in ``answers`` by their messages. Block the worker and return None if one is missing."""
+        for item, answer in enumerate(answers):
+            if isinstance(answer, Receive):
+                if not (channel := self._channels[answer.source, worker, answer.tag]):
+                    self._blocked[worker] = answers
+                    return None
+                answers[item] = channel.popleft()
+        return tuple(answers)
+
+    def _issue(self, runner: WorkerRunner, request: Request) -> tuple[Any, Any]:
+        """Return a request's descriptor and result."""
+        if isinstance(request, Receive):
+            return describe_receive(request, runner.index, timeless=True), request
+        if isinstance(request, HandleEvent):
+            raise nonblocking_error(runner.index)
+        if not isinstance(request, Send):
+            return self._resolve(request)
+        runner.sent += 1
+        op, received = self._encode(request, runner)
+        self._channels[runner.index, request.to, request.tag].append(
+            Message(runner.index, request.tag, received, request.note)
+        )
+        if request.to in self._blocked:
+            self._ready.append(request.to)
+        return op, None
+
+    def _encode(self, request: Send, runner: WorkerRunner) -> tuple[SendOp, Tensor]:
+        """Return the descriptor of a message and the tensor that arrives."""
+        x = request.tensor
+        key = x.shape, x.dtype, request.label, request.tag, request.wait
+        if x.is_meta and key in self._encoded:
+            op, received = self._encoded[key]
+            return replace(op, to=request.to), received
+        op, letter = encode_message(self._wiring, request, runner.index, runner.sent)
+        received = decode_message(self._wiring, letter)
+        if x.is_meta:
+            self._encoded[key] = op, received
+        return op, received
+
+    def _resolve(self, request: Request) -> tuple[Any, Any]:
+        if isinstance(request, COLLECTIVES):
+            result = request.tensor.new_empty(collective_output_shape(request))
+            return describe_collective(self._wiring, request, 0), result
+        return describe_local(request), None

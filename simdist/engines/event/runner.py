@@ -1,0 +1,171 @@
+"""The coroutine of one asynchronous worker, with the history from which a checkpoint reconstructs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from simdist.communication.event_log import StepMetrics
+from simdist.engines.codec_selection import format_request
+from simdist.engines.event.checkpoint_state import SavedWorker
+from simdist.engines.forward_backward import BackwardResult
+from simdist.engines.inline import EagerGradients
+from simdist.engines.lockstep import to_python_scalar
+from simdist.errors import ProgramError, SimdistError, trap_exit
+from simdist.program import Worker
+from simdist.program.program import Program
+from simdist.program.requests import Offer, Wave
+from simdist.program.state_serialization import CPU, copy_containers, from_plain, iter_tensors, to_plain
+
+#: Returns the answer to an offer, or None to decline it.
+OfferHandler = Callable[[Any], "tuple[Any] | None"]
+
+
+@dataclass(frozen=True)
+class ProgramSpec:
+    """The program that asynchronous workers run, with the run's length and whether timing may affect results.
+
+    Attributes:
+        program: The program of every worker.
+        steps: Total number of steps in the run.
+        timeless: Whether results must be independent of simulated time.
+        device: The device on which the workers compute.
+        stacked: Whether to compute the gradients of several workers in one pass.
+        chunk: Number of workers in such a pass, or None to derive it from a memory budget.
+    """
+
+    program: Program
+    steps: int
+    timeless: bool
+    device: torch.device = CPU
+    stacked: bool = False
+    chunk: int | None = None
+
+
+class WorkerRunner:
+    """A worker's coroutine, its state after the last completed step, and the results received since.
+
+    Replaying these results from that state reconstructs the coroutine exactly.
+
+    Args:
+        handle_offer: Answers the offers of ``program.start``.
+
+    Attributes:
+        wave: The requests that the worker waits for.
+        offer: The offer that it waits for instead, if any.
+        sent: Number of messages that it has sent.
+        params: The final full parameters, if this worker provides them.
+    """
+
+    def __init__(self, script: ProgramSpec, worker: Worker, handle_offer: OfferHandler = lambda offer: None) -> None:
+        assert worker.index is not None
+        self.script = script
+        self.worker = worker
+        self.index = worker.index
+        self.state: Any = _initial_state(script.program, worker, handle_offer)
+        self._versions: list[int] = []
+        self._step = 0
+        self._since: list[tuple[Any, ...]] = []
+        self._gradients: list[BackwardResult | None] = []
+        self.sent = 0
+        self.reports: list[StepMetrics] = []
+        self.wave: Wave = ()
+        self.offer: Offer | None = None
+        self.params: dict[str, Tensor] | None = None
+        self.ended = False
+        self.coroutine = self._run()
+
+    async def _run(self) -> None:
+        program, steps = self.script.program, self.script.steps
+        while not program.over(self.worker, self.state, self._step, steps):
+            # A checkpoint can be taken mid-step and needs the unmodified state from before the step.
+            self._versions = [x._version for x in iter_tensors(self.state)]
+            self.state, report = await program.step(self.worker, copy_containers(self.state), self._step + 1)
+            self._versions, self._since, self._gradients = [], [], []
+            self._step += 1
+            self.reports.append((self._step, {key: to_python_scalar(value) for key, value in report.items()}))
+        self.params = await program.parameters(self.worker, self.state)
+
+    def advance(self, answers: tuple[Any, ...] | None) -> None:
+        """Resume the coroutine with the results of its requests (None starts it) until it suspends or finishes."""
+        if answers is not None:
+            self._since.append(answers)
+        self.send(answers)
+
+    def answer_gradients(self, result: BackwardResult | None) -> None:
+        """Resume the coroutine with the gradients that it offered, or with None to let it compute them itself."""
+        self._gradients.append(result)
+        # The program clears the dict of gradients once it has packed them.
+        self.send(None if result is None else (EagerGradients(result._replace(gradients=dict(result.gradients))),))
+
+    def send(self, answer: tuple[Any, ...] | None) -> None:
+        """Resume the coroutine without recording ``answer`` for checkpoints."""
+        try:
+            with trap_exit(ProgramError):
+                issued = self.coroutine.send(answer)
+        except StopIteration:
+            issued, self.ended = (), True
+        except SimdistError:
+            raise
+        except Exception as error:  # User programs can raise anything.
+            raise wrap_worker_error(self.index, error) from error
+        self.wave, self.offer = ((), issued) if isinstance(issued, Offer) else (issued, None)
+
+    def take_reports(self) -> tuple[StepMetrics, ...]:
+        """Return and clear the reports of the steps completed since the last call."""
+        reports, self.reports = tuple(self.reports), []
+        return reports
+
+    def save(self) -> SavedWorker:
+        """Return the worker's checkpoint state.
+
+        Raises:
+            ProgramError: If the current step modified the state in place, or the state is not plain data.
+        """
+        if any(x._version != version for x, version in zip(iter_tensors(self.state), self._versions, strict=False)):
+            raise ProgramError("a step modified its state in place; expected new tensors: write x + y, not x += y")
+        gradients = [None if result is None else to_plain(result) for result in self._gradients]
+        state, offering = to_plain(self.state), self.offer is not None
+        return SavedWorker(self.index, self._step, state, self._since, self.sent, gradients, offering)
+
+    def restore(self, saved: SavedWorker) -> None:
+        """Restore a saved worker by replaying its current step up to the point at which it was saved."""
+        self.state = from_plain(self.state, saved.state)
+        self._step = saved.step
+        gradients = list(reversed(saved.gradients))
+        for number, answers in enumerate((None, *saved.since)):
+            self.advance(answers)
+            while self.offer is not None and (gradients or not saved.offering or number < len(saved.since)):
+                # The rounding of batched gradients depends on the batch, so they cannot be computed again.
+                result = gradients.pop() if gradients else None
+                self.answer_gradients(None if result is None else BackwardResult(**result))
+        self.sent = saved.sent
+        self.worker.observations.clear()
+
+
+def wrap_worker_error(worker: int, error: Exception) -> ProgramError:
+    """Return the error to raise for an exception in a worker's code."""
+    text = str(error).strip().partition("\n")[0]
+    return ProgramError(f"worker {worker} raised {type(error).__name__}: {text}")
+
+
+def _initial_state(program: Program, worker: Worker, handle_offer: OfferHandler) -> Any:
+    """Run ``program.start``, which must not issue requests, and return the worker's initial state."""
+    coroutine = program.start(worker)
+    try:
+        with trap_exit(ProgramError):
+            wave = coroutine.send(None)
+            while isinstance(wave, Offer):
+                wave = coroutine.send(handle_offer(wave))
+    except StopIteration as stop:
+        return stop.value
+    finally:
+        coroutine.close()
+    raise ProgramError(
+        f"a program's start() requested {'; '.join(map(format_request, wave))}, which a non-uniform schedule does not "
+        "allow; expected the first request in step 1"
+    )
