@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import WaveOps
@@ -62,6 +62,14 @@ class EventLog:
         if index == len(self.waves):
             self.waves.append(ops)
         return index
+
+    def iter_steps(self, worker: int) -> Iterator[tuple[int, Sequence[int]]]:
+        """Yield each step that a worker completed, with the indices of the waves that it issued in the step."""
+        first = 0
+        for end, reports in self.reports[worker].items():
+            for step, _ in reports:
+                yield step, self.wave_indices[worker][first:end]
+                first = end
 
     def get_turn(self, worker: int, number: int) -> WorkerTurn | None:
         """Return what a worker did after its ``number``-th resumption (from 0), or None if not recorded yet."""

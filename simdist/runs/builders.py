@@ -242,6 +242,8 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
             threads=resolve_num_threads(scenario),
             address=ray_address,
         )
+    if engine.name == "stacked" and engine.threads is None:
+        warn_if_cpu_busy(DEFAULT_THREADS)
     local = LocalEventEngine(build_script(scenario, job), mesh, wiring, scenario.seed)
     local.deterministic = engine.deterministic
     return local

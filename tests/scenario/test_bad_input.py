@@ -236,11 +236,12 @@ def test_cuda_where_there_is_none(call: Call, scenario: str, monkeypatch: pytest
     expect(call("check", scenario, "--set=engine.device=cuda"), "engine.device: got 'cuda'", "expected 'cpu'")
 
 
-def test_stacked_engines_refuse_workers_out_of_step(call: Call, scenario: str, tmp_path: Path) -> None:
+def test_stacked_engines_reject_schedules_that_depend_on_timing(call: Call, scenario: str, tmp_path: Path) -> None:
     file = tmp_path / "irregular.py"
     file.write_text(
         "from typing import ClassVar\nfrom simdist.schedules.every_step import EveryStep\n"
         "class Irregular(EveryStep):\n    name: str = 'irregular'\n    uniform: ClassVar[bool] = False\n"
+        "    timeless: ClassVar[bool] = False\n"
     )
     irregular = f"--set=schedule.name={file}:Irregular"
     assert call("check", scenario, irregular) == (0, "")
@@ -248,7 +249,7 @@ def test_stacked_engines_refuse_workers_out_of_step(call: Call, scenario: str, t
         call("check", scenario, irregular, "--engine=stacked"),
         "engine.name: got 'stacked'",
         "'irregular'",
-        "different requests",
+        "one at a time",
     )
     on_ray = ["--engine=ray", "--set=engine.block=stacked"]
     expect(call("check", scenario, irregular, *on_ray), "engine.block: got 'stacked'", "'irregular'")

@@ -79,7 +79,6 @@ CASES = {
     # Three replicas push three times and pull twice; the fourth hosts the server.
     "async_local_sgd": Case(EVERY, 3 * (3 + 2) * MODEL),
 }
-UNIFORM = [name for name in CASES if schedules.get(name).uniform]
 TIMELESS = [name for name in CASES if schedules.get(name).timeless]
 DEVICE = {"device": "custom", "peak_flops": 1e7, "mfu": 1.0}
 #: Orth-Dion with a stochastic codec and a straggler.
@@ -158,7 +157,7 @@ def test_ray_equals_inline(name, train, cluster):
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", UNIFORM)
+@pytest.mark.parametrize("name", TIMELESS)
 def test_stacked_equals_inline_up_to_rounding(name, train):
     stacked, inline = train(name, engine={"name": "stacked"}), train(name)
     assert stacked.summary["ledger_sha256"] == inline.summary["ledger_sha256"]
@@ -222,7 +221,7 @@ ADAPTIVE = {"optimizer": {"name": "ada_orth_dion", "lr": 0.02}}
 @pytest.mark.parametrize(
     ("name", "changes", "key"),
     [
-        ("diloco", {**ADAPTIVE, "engine": {"name": "stacked"}}, "engine.name"),
+        ("async_local_sgd", {"engine": {"name": "stacked"}}, "engine.name"),
         ("streaming_diloco", ADAPTIVE, "schedule.name"),
         ("every_step", {"wire": {"outer": "bf16"}}, "wire.outer"),
         ("gossip", {"engine": {"lockstep": True}}, "engine.lockstep"),

@@ -122,10 +122,11 @@ class StepReplay:
             self._turns[worker],
         )
         end = next(filter(reports.__contains__, range(first + 1, len(asked) + 1)), len(asked) + 1)
-        self._waves += map(_without_diagnostics, self._transcript.waves[len(self._waves) :])
+        self._waves += map(drop_diagnostics, self._transcript.waves[len(self._waves) :])
         waves = map(self._waves.__getitem__, asked[first:end])
         return _NextStep(reports.get(first, []), tuple(filter(None, waves)), end)
 
 
-def _without_diagnostics(wave: WaveOps) -> WaveOps:
+def drop_diagnostics(wave: WaveOps) -> WaveOps:
+    """Return a wave without the collectives that serve only diagnostics."""
     return tuple(op for op in wave if not (isinstance(op, CollectiveOp) and op.purpose == DIAGNOSTIC))

@@ -39,6 +39,7 @@ class UtilizationCurve:
         samples: training samples per step, in a unit shared by all runs of a table.
         over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
         own_network_seconds: step time in seconds on the run's own network, if its rates vary over time.
+        extrapolated_from: the number of steps that were simulated, if that is not the whole run.
     """
 
     label: str
@@ -51,6 +52,7 @@ class UtilizationCurve:
     samples: float = 1.0
     over: Literal["bandwidth", "speed"] = "bandwidth"
     own_network_seconds: float = math.nan
+    extrapolated_from: int | None = None
 
     @property
     def shares(self) -> dict[float, float]:
@@ -150,7 +152,7 @@ class UtilizationTable:
         return f", with {', '.join(self.overrides)}" if self.overrides else ""
 
     def _footnotes(self) -> str:
-        """Return footnotes that explain the cells showing ``never``, ``varies`` or a speed factor."""
+        """Return footnotes that explain the cells showing ``never``, ``varies`` or a speed factor, and estimates."""
         own = [row.label for row in self.rows if row.over == "speed"]
         other = [f"×: a multiple of the configured link rates: {', '.join(own)}"] if own else []
         other += [
@@ -158,6 +160,11 @@ class UtilizationTable:
             f"{row.model_seconds / row.own_network_seconds:.1%}"
             for row in self.rows
             if not row.curve
+        ]
+        other += [
+            f"{row.label}: extrapolated from the first {row.extrapolated_from} steps"
+            for row in self.rows
+            if row.extrapolated_from
         ]
         missed = [row for row in self.rows if None in row.needed.values()]
         lines = [

@@ -41,6 +41,9 @@ class _WorkerAccounting(StepAccounting):
         #: Start time of each of the worker's steps, followed by the end time of the last.
         self.starts = [0.0]
 
+    def on_trace_complete(self, seconds: float) -> None:
+        """Keep the events of computations, from which every step's phases are derived."""
+
     def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
         super().on_requests(worker, step, ops)
         if worker == self._followed:

@@ -88,6 +88,10 @@ class EventAccounting(ABC):
             "sent_bytes_per_worker_per_step": total / self.workers / self.step if self.step else 0.0,
         }
 
+    def on_trace_complete(self, seconds: float) -> None:
+        """Stop the clock's events for computations, which only the trace needs."""
+        self.timeline.report_computation_until = min(seconds, self.timeline.report_computation_until)
+
     def _row(self, step: int, seconds: float, busy: float, sent: int, report: dict[str, Any]) -> None:
         """Add the ``steps.parquet`` row for ``step``.
 
@@ -96,6 +100,7 @@ class EventAccounting(ABC):
         self.step = step
         if step == MAX_TRACE_STEPS:
             self._trace_until = seconds
+            self.on_trace_complete(seconds)
         elapsed, computed = seconds - self._seconds, busy - self._busy
         self._seconds, self._busy = seconds, busy
         times = {

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.event_log import EventLog
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.registry import to_absolute_import_path
@@ -80,18 +81,40 @@ def reject_time_overflow(run: Path) -> Iterator[None]:
         ) from error
 
 
+def read_recording(run: Path, conditions: Conditions) -> tuple[StepOps, ...] | EventLog:
+    """Return the operations of each step on the run's last mesh, or the workers' log if they issued different ones.
+
+    Raises:
+        InputError: if ``program.json`` is missing, corrupt or inconsistent with the mesh.
+    """
+    recording = read_program(run / "program.json")
+    if isinstance(recording, ProgramFile):
+        program = recording.split_by_mesh()[-1]
+        check_roots(run, program, conditions)
+        return tuple(program)
+    check_workers(run, recording, conditions)
+    return recording
+
+
 def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
     """Return the recorded operations of each step on the run's last mesh, if all workers issued the same ones.
 
     Raises:
         InputError: if ``program.json`` is missing, corrupt, not from a lockstep run, or inconsistent with the mesh.
     """
-    recording = read_program(run / "program.json")
-    if not isinstance(recording, ProgramFile):
+    recording = read_recording(run, conditions)
+    if isinstance(recording, EventLog):
         raise InputError(f"the workers of {str(run)!r} request different operations; expected a lockstep run")
-    program = recording.split_by_mesh()[-1]
-    check_roots(run, program, conditions)
-    return program
+    return list(recording)
+
+
+def check_workers(run: Path, log: EventLog, conditions: Conditions) -> None:
+    """Raise InputError unless ``log`` has as many workers as the mesh of ``conditions``."""
+    if len(log.wave_indices) != conditions.workers:
+        raise InputError(
+            f"{run} is damaged: program.json has {len(log.wave_indices)} workers, but scenario.yaml has "
+            f"{conditions.workers}; run the scenario again"
+        )
 
 
 def check_roots(run: Path, program: list[StepOps], conditions: Conditions) -> None:

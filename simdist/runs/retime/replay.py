@@ -31,7 +31,7 @@ from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
-from simdist.runs.retime.inputs import check_roots
+from simdist.runs.retime.inputs import check_roots, check_workers
 from simdist.runs.timing_builders import build_step_simulator, build_timeline
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
@@ -131,6 +131,7 @@ def load_recorded_run(folder: Path, conditions: Conditions, overridden: Collecti
     recording = read_program(folder / "program.json")
     if isinstance(recording, ProgramFile):
         return RecordedLockstepRun(folder, recording, conditions, overridden)
+    check_workers(folder, recording, conditions)
     return RecordedEventRun(folder, recording)
 
 
@@ -272,6 +273,8 @@ class RecordedEventRun(RecordedRun):
             columns["sent_bytes_per_worker"].append(sent / conditions.workers)
 
         timeline, pricer = build_timeline(conditions), build_step_simulator(conditions)
+        if not traced:
+            timeline.report_computation_until = 0.0
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
         accounting = StepAccounting(ledger, timeline, conditions.workers, add_row)
         replay = StepReplay(timeline, accounting, self._transcript)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from simdist.communication.descriptors import StepOps
+from simdist.communication.event_log import EventLog
 from simdist.compat.recordings import lacks_costs
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
@@ -26,7 +27,8 @@ from simdist.results.summary_tables.utilization import (
     UtilizationTable,
 )
 from simdist.runs.resume_validation import check_timing_keys
-from simdist.runs.retime.inputs import read_recorded_steps, read_timing_config, reject_time_overflow
+from simdist.runs.retime.event_step_times import EventStepTimes
+from simdist.runs.retime.inputs import read_recording, read_timing_config, reject_time_overflow
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import depends_on_bandwidth, find_limiting_settings
 from simdist.scenario.overrides import override
@@ -77,13 +79,18 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
             try:
                 with reject_time_overflow(run.path):
                     scenario = override(read_timing_config(run.path, given), changes)
-                    program = tuple(read_recorded_steps(run.path, scenario))
+                    program = read_recording(run.path, scenario)
                     checkpointed = run.scenario.get("activation_checkpointing") == "full"
-                    # Use repr() because settings may contain unhashable lists.
-                    sections = (scenario.mesh, scenario.network, scenario.compute, scenario.overlap, checkpointed)
-                    key = (program, repr(sections))
-                    if key not in cache:
-                        cache[key] = _analyze_run(scenario, program, checkpointed)
+                    if isinstance(program, EventLog):
+                        curve = _analyze_event_run(scenario, program, len(run.steps["step"]), checkpointed)
+                        program = (tuple(program.waves),)
+                    else:
+                        # Use repr() because settings may contain unhashable lists.
+                        sections = (scenario.mesh, scenario.network, scenario.compute, scenario.overlap, checkpointed)
+                        key = (program, repr(sections))
+                        if key not in cache:
+                            cache[key] = _analyze_lockstep_run(scenario, program, checkpointed)
+                        curve = cache[key]
             except InputError as error:
                 left_out[run.label] = str(error)
                 continue
@@ -91,7 +98,7 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
             workloads.add(workload)
             if lacks_costs(program):
                 without_costs.append(run.label)
-            rows.append(replace(cache[key], label=run.label, samples=read_mean_batch_size(run) or samples))
+            rows.append(replace(curve, label=run.label, samples=read_mean_batch_size(run) or samples))
     if changes and not rows and left_out:
         label, reason = next(iter(left_out.items()))
         raise InputError(f"{label}: {reason}")
@@ -112,23 +119,37 @@ def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, 
     return repr(sorted(workload.items())), float(batch * workers * scenario.get("accumulate", 1))
 
 
-def _analyze_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> UtilizationCurve:
+def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> UtilizationCurve:
+    def seconds(under: Conditions) -> float:
+        clock = LockstepClock(build_step_simulator(under))
+        return [clock.advance(ops).simulated_seconds for ops in program][-1] / len(program)
+
+    useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
+    return _analyze_run(scenario, useful, seconds)
+
+
+def _analyze_event_run(scenario: Conditions, log: EventLog, steps: int, checkpointed: bool) -> UtilizationCurve:
+    # On links whose rates vary over time, early steps do not represent later ones.
+    times = EventStepTimes(log, steps, exact=scenario.network.network(scenario.workers).varies)
+    curve = _analyze_run(scenario, times.useful_seconds(build_compute(scenario), checkpointed), times.step_seconds)
+    return replace(curve, extrapolated_from=times.simulated_steps if times.simulated_steps < steps else None)
+
+
+def _analyze_run(scenario: Conditions, useful: float, seconds: Callable[[Conditions], float]) -> UtilizationCurve:
     """Return a run's mean step time by bandwidth, and any other link setting that caps its compute utilization.
+
+    Args:
+        useful: mean seconds per step in forward and backward passes.
+        seconds: returns the mean step time under the given timing settings.
 
     Raises:
         InputError: if no computation is labeled as forward or backward.
     """
-    useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
     if not useful:
         raise InputError(
             'got a run with no computation labeled "forward" or "backward", so its compute utilization is undefined; '
             'expected a schedule that labels both passes: worker.labelled("forward", unit).compute(...)'
         )
-
-    def seconds(under: Conditions) -> float:
-        """Return the mean step time under the given timing settings."""
-        clock = LockstepClock(build_step_simulator(under))
-        return [clock.advance(ops).simulated_seconds for ops in program][-1] / len(program)
 
     free = seconds(override(scenario, {"network": INSTANT_NETWORK}))
     if build_step_simulator(scenario).network.varies:

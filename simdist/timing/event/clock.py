@@ -20,7 +20,9 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
+from itertools import accumulate, chain
+from operator import add
 
 from simdist.communication.algorithms.base import Collectives, Plan
 from simdist.communication.descriptors import (
@@ -79,9 +81,11 @@ class EventClock(GraphExecutor):
     Attributes:
         events: completed events that :meth:`pop_events` has not returned yet, in order of completion.
         straggles_by_step: whether straggler models count a worker's training steps instead of its submissions.
+        report_computation_until: computations and sleeps that start at this time or later produce no events.
     """
 
     straggles_by_step = False
+    report_computation_until = math.inf
 
     def __init__(
         self,
@@ -238,24 +242,46 @@ class EventClock(GraphExecutor):
         return Wakeup(worker, self.now, tuple(waiting.answers.values()))
 
     def _begin(self, worker: int, number: int) -> None:
-        if self._running[worker].graph.tasks[number].computes:
+        running, waiting = self._running[worker], self._submissions[worker]
+        if running.graph.tasks[number].computes:
             self._usage[worker].change(self.now, computing=1)
-        super()._begin(worker, number)
+        # One timer serves a chain of tasks, unless results are returned: they may depend on the order of equal timers.
+        if (last := waiting.prepared.chains.get(number)) is not None and not waiting.answers:
+            times = list(accumulate(running.seconds[number : last + 1], initial=self.now))
+            self._carrier.call_at(times[-1], partial(self._end_chain, worker, number, times))
+        else:
+            super()._begin(worker, number)
+
+    def _end_chain(self, worker: int, first: int, times: Sequence[float]) -> None:
+        """End consecutive compute tasks from index ``first``, given the start of each and the end of the last."""
+        running, usage, last = self._running[worker], self._usage[worker], first + len(times) - 2
+        usage.busy = reduce(add, running.seconds[first:last], usage.busy)
+        if times[0] < self.report_computation_until:
+            for number, start, end in zip(range(first, last), times, times[1:], strict=False):
+                self._report_local_task(worker, number, start, end)
+        running.remaining -= last - first
+        for later in chain.from_iterable(running.graph.dependents[first:last]):
+            running.pending_deps[later] -= later > last  # never to zero, since such tasks also follow the last one
+        self._end(worker, last, times[-2])
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
         running, waiting, usage = self._running[worker], self._submissions[worker], self._usage[worker]
-        task = running.graph.tasks[number]
-        if task.computes:
+        if running.graph.tasks[number].computes:
             usage.change(self.now, computing=-1)
             if number in waiting.prepared.costs.kernels:
                 usage.hidden -= running.seconds[number]
             else:
                 usage.busy += running.seconds[number]
-        if waiting.talks.pop(number, None) is None and task.places:
-            kind, place = "compute" if task.computes else "sleep", waiting.place(task.places[0])
-            self.events.append(Event(task.ops[0], kind, (place,), begun, self.now, step=waiting.step))
+        if waiting.talks.pop(number, None) is None:
+            self._report_local_task(worker, number, begun, self.now)
         if not running.remaining:
             self._complete.add(worker)
+
+    def _report_local_task(self, worker: int, number: int, start: float, end: float) -> None:
+        task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
+        if task.places and start < self.report_computation_until:
+            kind, place = "compute" if task.computes else "sleep", waiting.place(task.places[0])
+            self.events.append(Event(task.ops[0], kind, (place,), start, end, step=waiting.step))
 
     def _count_in_flight(self, worker: int, change: int) -> None:
         self._usage[worker].change(self.now, talking=change)

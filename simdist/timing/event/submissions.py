@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import reduce
+from operator import or_
 
 from simdist.communication.descriptors import (
     CollectiveOp,
@@ -41,6 +43,7 @@ class PreparedWaves:
         turns: for each collective, by position and task index, the number of earlier collectives on its mesh axis.
         asked: total number of collectives by mesh axis.
         parts: number of tasks that the collective at each position is split into.
+        chains: the first and last index of each run of compute tasks during which no other task of the graph can run.
     """
 
     costs: TimedGraph
@@ -48,6 +51,7 @@ class PreparedWaves:
     turns: dict[tuple[step_items.StepPosition, int], int]
     asked: Counter[str]
     parts: Counter[step_items.StepPosition]
+    chains: dict[int, int]
 
 
 @dataclass(slots=True)
@@ -151,7 +155,24 @@ def prepare_waves(
     for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
         turns[at, number] = asked[axis]
         asked[axis] += 1
-    return PreparedWaves(costs, origins, turns, asked, Counter(at for at, _ in turns))
+    return PreparedWaves(costs, origins, turns, asked, Counter(at for at, _ in turns), _find_chains(costs))
+
+
+def _find_chains(costs: TimedGraph) -> dict[int, int]:
+    ancestors: list[int] = []  # bit masks of task indices
+    for earlier in costs.graph.dependencies:
+        ancestors.append(reduce(or_, (ancestors[number] | 1 << number for number in earlier), 0))
+    chains, last, before_all_later = {}, -1, -1
+    for number in reversed(range(len(ancestors))):
+        if not (costs.computes[number] and ancestors[number] == (1 << number) - 1 and before_all_later >> number & 1):
+            last = -1
+        elif last < 0:
+            last = number
+        else:
+            chains.pop(number + 1, None)
+            chains[number] = last
+        before_all_later &= ancestors[number]
+    return chains
 
 
 def describe_blocked(submissions: Mapping[int, Submission]) -> Iterator[str]:

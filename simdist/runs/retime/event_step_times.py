@@ -1,0 +1,162 @@
+"""Mean step times of a recorded run whose workers issued different operations, for searches over many networks.
+
+Such a run has no identical steps whose simulation could be reused. If it is long and its steps repeat, only the first
+cycles are therefore simulated, and the later half of them stands for the rest of the run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, WaveOps
+from simdist.communication.event_log import EventLog, StepMetrics
+from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
+from simdist.errors import InputError
+from simdist.runs.timing_builders import build_timeline
+from simdist.scenario.timing_config import Conditions
+from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.compute.useful_work import useful_seconds
+from simdist.timing.event.clock import EventClock
+from simdist.timing.event.types import Event
+
+#: Size of the simulated part of a long run, in worker steps plus communication requests. A bandwidth search simulates
+#: it about 80 times.
+SIMULATED_REQUESTS = 1000
+
+
+class EventStepTimes:
+    """The mean step time and useful compute time of a recorded event-driven run.
+
+    Args:
+        steps: the number of steps that the run completed.
+        exact: whether to simulate all steps, however many there are.
+
+    Attributes:
+        simulated_steps: the number of steps, from the first, that are simulated.
+    """
+
+    def __init__(self, log: EventLog, steps: int, exact: bool = False) -> None:
+        self._log = log
+        self._steps = steps
+        self._waves = list(map(drop_diagnostics, log.waves))
+        #: The wave indices of each step and worker.
+        self._issued: list[list[tuple[int, ...]]] = [[()] * len(log.wave_indices) for _ in range(steps)]
+        for worker in range(len(log.wave_indices)):
+            for step, waves in log.iter_steps(worker):
+                if 1 <= step <= steps:
+                    self._issued[step - 1][worker] = tuple(wave for wave in waves if self._waves[wave])
+        #: The steps after ``_warm_up``, up to ``simulated_steps``, stand for the steps that are not simulated.
+        self._warm_up, self.simulated_steps = (0, steps) if exact else self._choose_window()
+
+    def _choose_window(self) -> tuple[int, int]:
+        steps, later = self._steps, self._issued[1:]  # the first step may set up state
+        period = _find_period(list(map(tuple, later)))
+        if 2 * period > len(later):  # The peers may be random while the amounts repeat.
+            amounts = list(map(_count_amounts, self._waves))
+            totals = [Counter(amounts[wave] for waves in step for wave in waves) for step in later]
+            period = _find_period([frozenset(total.items()) for total in totals])
+        if not 0 < 2 * period <= len(later):
+            return 0, steps
+        requests = [sum(isinstance(op, CollectiveOp | SendOp | ReceiveOp) for op in wave) for wave in self._waves]
+        size = sum(1 + sum(requests[wave] for wave in waves) for step in later[:period] for waves in step)
+        cycles = max(1, SIMULATED_REQUESTS // size)
+        last = (steps - 1) % period + 1 + cycles * period  # leaves whole cycles
+        return (0, steps) if last >= steps else (last - math.ceil(cycles / 2) * period, last)
+
+    def _mean(self, warm_up: float, total: float) -> float:
+        """Return the mean per step of the whole run, given the totals after the warm-up and the simulated steps."""
+        repeats = (self._steps - self.simulated_steps) / max(1, self.simulated_steps - self._warm_up)
+        return (total + repeats * (total - warm_up)) / max(1, self._steps)
+
+    def useful_seconds(self, model: ComputeModel, checkpointed: bool) -> float:
+        """Return the mean seconds per step and worker in forward and backward passes; see :func:`useful_seconds`."""
+        nominal = replace(model, slowness=(1.0,), stragglers=None)
+        computes = [any(isinstance(op, ComputeOp) for op in wave) for wave in self._waves]
+
+        @cache
+        def useful(waves: tuple[int, ...]) -> float:
+            return useful_seconds([tuple(self._waves[wave] for wave in waves)], nominal, checkpointed=checkpointed)
+
+        by_step = [
+            math.fsum(
+                useful(tuple(filter(computes.__getitem__, waves))) * slowness / model.workers
+                for waves, slowness in zip(issued, model.slowness_at_step(step), strict=True)
+            )
+            for step, issued in enumerate(self._issued[: self.simulated_steps], 1)
+        ]
+        return self._mean(math.fsum(by_step[: self._warm_up]), math.fsum(by_step))
+
+    def step_seconds(self, conditions: Conditions) -> float:
+        """Return the mean simulated seconds per step under the given timing settings."""
+        timeline = build_timeline(conditions)
+        timeline.report_computation_until = 0.0
+        ends = _StepEnds(timeline, conditions.workers, self.simulated_steps)
+        replay = StepReplay(timeline, ends, self._log)
+        while ends.unfinished and replay.turn():
+            pass
+        if ends.unfinished:  # The log of a stopped run ends in the middle of a step.
+            replay.run_incomplete_steps()
+        if ends.unfinished:
+            raise InputError(f"program.json is damaged: it has fewer than {self._steps} steps; run the scenario again")
+        return self._mean(max(ends.seconds[: self._warm_up + 1]), max(ends.seconds))
+
+
+class _StepEnds:
+    """A replay listener that records when the last worker finishes each of the first ``steps`` steps.
+
+    Attributes:
+        seconds: the times, indexed by step.
+        unfinished: the workers that have neither completed these steps nor exited.
+    """
+
+    def __init__(self, timeline: EventClock, workers: int, steps: int) -> None:
+        self._timeline = timeline
+        self._last_step = [0] * workers
+        self.seconds = [0.0] * (steps + 1)
+        self.unfinished = set(range(workers))
+
+    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
+
+    def on_completed(self, event: Event, step: int) -> None: ...
+
+    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None: ...
+
+    def on_report(self, worker: int, report: StepMetrics) -> None:
+        self._last_step[worker] = report[0]
+        self._record(worker, report[0])
+
+    def on_worker_finished(self, worker: int) -> None:
+        self._record(worker, self._last_step[worker] + 1)
+        self.unfinished.discard(worker)
+
+    def _record(self, worker: int, step: int) -> None:
+        if step < len(self.seconds):
+            self.seconds[step] = max(self.seconds[step], self._timeline.clock(worker))
+        if step >= len(self.seconds) - 1:
+            self.unfinished.discard(worker)
+
+
+def _count_amounts(wave: WaveOps) -> tuple[float, int]:
+    """Return the FLOPs and payload bytes of a wave."""
+    flops = sum(op.flops for op in wave if isinstance(op, ComputeOp))
+    return flops, sum(op.payload_bytes for op in wave if isinstance(op, CollectiveOp | SendOp))
+
+
+def _find_period(items: Sequence[Hashable]) -> int:
+    """Return the smallest p with ``items[i] == items[i + p]`` for all i, by the Knuth-Morris-Pratt prefix function.
+
+    >>> _find_period("abaabaab"), _find_period("aaab"), _find_period("")
+    (3, 4, 0)
+    """
+    borders = [0] * len(items)
+    for end in range(1, len(items)):
+        length = borders[end - 1]
+        while length and items[end] != items[length]:
+            length = borders[length - 1]
+        borders[end] = length + (items[end] == items[length])
+    return len(items) - borders[-1] if items else 0

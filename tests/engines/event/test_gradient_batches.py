@@ -1,0 +1,87 @@
+"""The stacked engine batches the gradients of workers that are not in lockstep, and resumes exactly."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from simdist.engines.event.gradient_batches import GradientBatcher
+from simdist.results.io.run_reader import read_run
+from simdist.runs.resume import resume
+from simdist.runs.runner import run
+from simdist.scenario import Scenario
+
+STACKED = {"name": "stacked", "chunk": 3, "threads": 1}
+
+
+def train(folder: Path, engine: dict[str, Any], **changes: Any) -> Path:
+    data = {
+        "steps": 3,
+        "dtype": "float64",
+        "workload": {"name": "teacher", "rows": 6, "columns": 4, "matrices": 1, "batch": 3},
+        "optimizer": {"name": "adamw", "lr": 0.05},
+        "mesh": {"replicas": 4, "shards": 2},
+        "schedule": {"name": "gossip", "graph": "star"},
+        "compute": {"device": "custom", "peak_flops": 1e5, "mfu": 1.0, "speeds": {1: 0.3}},
+        "engine": engine,
+        **changes,
+    }
+    return run(Scenario.from_dict(data), out=folder, progress=False)
+
+
+@pytest.fixture
+def batches(monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
+    """The workers of each batched pass. Gradients are perturbed by the batch's size, as rounding might do."""
+    found, compute = [], GradientBatcher._compute_chunk
+
+    def record(chunk: Any) -> Any:
+        found.append([worker for worker, _ in chunk])
+        scale = 1 + 1e-14 * len(chunk)
+        return [
+            (worker, result._replace(gradients={name: scale * x for name, x in result.gradients.items()}))
+            for worker, result in compute(chunk)
+        ]
+
+    monkeypatch.setattr(GradientBatcher, "_compute_chunk", staticmethod(record))
+    return found
+
+
+def assert_close(one: Path, other: Path) -> None:
+    for key in ("ledger_sha256", "simulated_seconds"):
+        assert read_run(one).summary[key] == read_run(other).summary[key]
+    for column in ("train_loss", "val_loss"):
+        assert read_run(one).steps[column][-1] == pytest.approx(read_run(other).steps[column][-1], rel=1e-10)
+
+
+def cut_after(whole: Path, folder: Path, step: int) -> Path:
+    shutil.copytree(whole, folder)
+    for later in sorted((folder / "checkpoints").iterdir())[step:]:
+        shutil.rmtree(later)
+    (folder / "summary.json").unlink()
+    return folder
+
+
+def test_ready_workers_share_a_pass_although_the_hub_lags(tmp_path: Path, batches: list[list[int]]) -> None:
+    inline = train(tmp_path / "inline", {"name": "inline"})
+    assert batches == []
+    assert_close(train(tmp_path / "stacked", STACKED), inline)
+    assert batches == 3 * [[0, 1, 2], [3, 4, 5], [6, 7]]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("changes", [{}, {"accumulate": 2, "accumulate_sync": "every", "mesh": {"replicas": 5}}])
+def test_resume_is_exact(tmp_path: Path, batches: list[list[int]], changes: dict[str, Any]) -> None:
+    whole = train(tmp_path / "whole", STACKED, checkpoint={"every": 1, "keep": 9}, **changes)
+    resume(cut := cut_after(whole, tmp_path / "cut", 1), {}, progress=False)
+    assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("first", "second"), [("stacked", "inline"), ("inline", "stacked")])
+def test_resume_on_the_other_engine(tmp_path: Path, first: str, second: str) -> None:
+    whole = train(tmp_path / "whole", {"name": first, "threads": 1}, checkpoint={"every": 1, "keep": 9})
+    resume(cut := cut_after(whole, tmp_path / "cut", 1), changes={"engine.name": second}, progress=False)
+    assert_close(cut, whole)
