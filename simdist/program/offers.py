@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from simdist.program.requests import Offer
+from simdist.program.suspend import issue_offer
 
 if TYPE_CHECKING:
     from simdist.program.objective import Objective, Params
@@ -39,12 +39,6 @@ class GradientCall(Offer):
     buffers: Params
 
 
-@types.coroutine
-def _offer(offer: Offer) -> Generator[Offer, tuple[Any] | None, tuple[Any] | None]:
-    answer = yield offer
-    return answer
-
-
 def uniform(function: AsyncFn) -> AsyncFn:
     """Mark an async function that issues the same requests on all workers whose arguments have the same shapes.
 
@@ -56,7 +50,7 @@ def uniform(function: AsyncFn) -> AsyncFn:
     position = names.index("worker")
 
     async def offer_call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        answer = await _offer(UniformCall(function, {**dict(zip(names, args, strict=False)), **kwargs}))
+        answer = await issue_offer(UniformCall(function, {**dict(zip(names, args, strict=False)), **kwargs}))
         return await function(*args, **kwargs) if answer is None else answer[0]
 
     @functools.wraps(function)
@@ -69,5 +63,5 @@ def uniform(function: AsyncFn) -> AsyncFn:
 
 async def differentiate(worker: Worker, objective: Objective, params: Params, buffers: Params) -> Gradients:
     """Return ``worker.ops.gradients(objective, params, buffers)``, which the engine may batch with other workers'."""
-    answer = await _offer(GradientCall(objective, params, buffers)) if worker.ops.offers_gradients else None
+    answer = await issue_offer(GradientCall(objective, params, buffers)) if worker.ops.offers_gradients else None
     return worker.ops.gradients(objective, params, buffers) if answer is None else cast("Gradients", answer[0])
