@@ -132,6 +132,7 @@ WALL_TIME = (
 SUSPENDS = "simdist/program/suspend.py"
 MAY_ASK = (
     "simdist/program/nonblocking.py",
+    "simdist/program/offers.py",
     "simdist/program/mesh.py",
     "simdist/program/worker.py",
     "simdist/compat/programs.py",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 from collections.abc import Generator
-from typing import Any
+from typing import Any, cast
 
 from simdist.program.requests import Offer, Request, Wave
 
@@ -16,11 +16,9 @@ def issue_wave(wave: Wave) -> Generator[Wave, tuple[Any, ...], tuple[Any, ...]]:
     return answers
 
 
-@types.coroutine
-def issue_offer(offer: Offer) -> Generator[Offer, tuple[Any] | None, tuple[Any] | None]:
-    """Offer work to the engine and return ``(result,)``, or None if the engine declines."""
-    answer = yield offer
-    return answer
+async def issue_offer(offer: Offer) -> tuple[Any, ...] | None:
+    """Offer work to the engine in place of a wave, and return ``(result,)``, or None if the engine declines."""
+    return await issue_wave(cast("Wave", offer))
 
 
 async def issue_request(request: Request) -> Any:
