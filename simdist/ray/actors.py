@@ -62,7 +62,7 @@ class ActorGroup:
     Args:
         blocks: the workers of each actor.
         device: ``cpu`` or ``cuda``; CUDA actors share the GPUs evenly.
-        address: address of a running Ray cluster; None starts a private local Ray and shuts it down on close.
+        address: address of a running Ray cluster; None selects the embedded Ray (see :mod:`simdist.ray.embedded`).
         threads: number of threads per actor.
         helps: advice for out-of-memory messages (see :func:`simdist.machine.out_of_memory.format_memory_advice`).
         squeeze: share the available CPUs instead of raising if there are too few (see
@@ -154,6 +154,7 @@ class ActorGroup:
 
         owner = dict(zip(references, range(len(self.blocks)) if actors is None else actors, strict=True))
         pending = list(references)
+        values = {}
         while pending:
             done, pending = ray.wait(pending, num_returns=1, timeout=None if self._quiet else SILENCE_SECONDS)
             if not done:
@@ -167,7 +168,7 @@ class ActorGroup:
                 continue
             actor = owner[done[0]]
             try:
-                value = ray.get(done[0])
+                value = values[done[0]] = ray.get(done[0])
             except ray.exceptions.RayTaskError as error:
                 raise self._convert_error(actor, error.cause) from error
             except ray.exceptions.RayError as error:
@@ -180,7 +181,7 @@ class ActorGroup:
                 raise self._lost_error({actor: error, **self._find_dead_actors(0)}) from error
             if isinstance(value, WorkerFailure):
                 value.reraise()
-        return list(ray.get(list(references)))
+        return [values[reference] for reference in references]
 
     def _convert_error(self, actor: int, cause: BaseException) -> SimdistError:
         """Convert an exception raised inside an actor to a user-facing error."""

@@ -1,11 +1,12 @@
 """Ray engine for asynchronous workers: the driver orders events, and actors hold the coroutines and tensors.
 
-The sending actor puts each payload into Ray's object store and the receiving actor fetches it from there, so the driver
-forwards only object references ("parcels").
+The driver forwards each payload as an opaque "parcel". A small payload is forwarded as serialized bytes. A large one
+goes through Ray's object store, and the driver forwards only its object reference.
 """
 
 from __future__ import annotations
 
+import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -25,6 +26,25 @@ from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
 from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 
+#: Largest serialized payload that passes through the driver. The object store costs milliseconds per object, which is
+#: more than it takes to copy this many bytes.
+MAX_INLINE_BYTES = 64 * 1024
+
+
+def pack_parcel(payload: Any) -> Any:
+    """Return a payload's serialized bytes or, if it is large, a reference to them in Ray's object store."""
+    import ray
+
+    data = ray.cloudpickle.dumps(payload)
+    return data if len(data) <= MAX_INLINE_BYTES else ray.put(data)
+
+
+def unpack_parcel(parcel: Any) -> Any:
+    """Return a new copy of the payload that :func:`pack_parcel` packed."""
+    import ray
+
+    return pickle.loads(parcel if isinstance(parcel, bytes) else ray.get(parcel))
+
 
 class EventActor(Actor):
     """Ray actor that runs the coroutines of a contiguous range of asynchronous workers."""
@@ -37,10 +57,10 @@ class EventActor(Actor):
     def start(
         self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int
     ) -> WorkerFailure | None:
-        import ray
-
         try:
-            self.block = make_event_block(make_script(), self.mesh, self.mine, make_wiring(), seed, ray.put, ray.get)
+            self.block = make_event_block(
+                make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
+            )
         except SimdistError as error:
             return WorkerFailure(error)
         return None
