@@ -18,6 +18,7 @@ import pytest  # noqa: E402
 import torch  # noqa: E402
 from hypothesis import settings  # noqa: E402
 
+from simdist.ray.embedded import stop_embedded, stop_instance  # noqa: E402
 from tests.sampling import mark_unsampled_as_slow  # noqa: E402
 
 torch.set_num_threads(1)
@@ -67,16 +68,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Stop the shared Ray before a file that does not use it, also if a test requested it at run time."""
+    """Stop the embedded Ray before a file that does not share it. The fork server stays, to speed up later starts."""
     keep = nextitem is not None and (nextitem.path == item.path or nextitem.path in _on_ray)
-    if not keep and (shared := sys.modules.get("tests.ray.shared")):
+    if keep:
+        return
+    if shared := sys.modules.get("tests.ray.shared"):
         shared.end()
+    stop_instance()
 
 
 def pytest_sessionfinish() -> None:
     """Stop the shared Ray if the session ended early, before interpreter shutdown makes that impossible."""
     if shared := sys.modules.get("tests.ray.shared"):
         shared.end()
+    stop_embedded()
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:

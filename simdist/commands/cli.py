@@ -99,6 +99,8 @@ def run_and_exit(command: Callable[[], object]) -> NoReturn:
         if isinstance(interrupted := getattr(end.__context__, "__cause__", None), KeyboardInterrupt):
             report_error(interrupted)  # typer exits silently if interrupted before the command starts
     ignore_signals()
+    if embedded := sys.modules.get("simdist.ray.embedded"):
+        embedded.stop_embedded()  # exit_immediately skips exit handlers
     if "ray" in sys.modules or status == 130:
         exit_immediately(status if isinstance(status, int) else int(status is not None))
     sys.exit(status)

@@ -12,7 +12,14 @@ import torch
 
 from simdist.errors import InputError
 from simdist.ray.address import find_head
-from simdist.ray.embedded import bind_to_loopback, preserve_sigterm_handler, shutdown_ray, start_embedded
+from simdist.ray.embedded import (
+    bind_to_loopback,
+    preload_workers,
+    preserve_sigterm_handler,
+    shutdown_ray,
+    start_embedded,
+    stop_instance,
+)
 from simdist.ray.internals import patch_private
 from simdist.ray.runtime_env import build_runtime_env, upload_full_package
 
@@ -39,7 +46,7 @@ def normalize_address(address: str | None) -> str | None:
 
 
 def connect(address: str | None, actors: int) -> bool:
-    """Start a private local Ray or attach to a cluster; return False if Ray was already initialized.
+    """Connect to the embedded Ray or to a cluster; return False if Ray was already initialized.
 
     A local Ray gets at least one CPU slot per actor, so that surplus actors share cores instead of waiting forever (see
     :mod:`simdist.ray.embedded`). For a cluster, this package and the working directory are uploaded (see
@@ -59,18 +66,21 @@ def connect(address: str | None, actors: int) -> bool:
     os.environ.setdefault("RAY_raylet_start_wait_time_s", "120")
     # Ray adds this value (default: 15) to the workers' niceness; keep the niceness that the user chose.
     os.environ.setdefault("RAY_worker_niceness", "0")
+    address = normalize_address(address)
+    if address is None:
+        preload_workers()
     import ray
 
     # In notebooks, Ray would suggest installing packages for its widgets.
     logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)
     if ray.is_initialized():
         return False
-    address = normalize_address(address)
     logging_options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
         _set_ray_reports(shown=False)
         start_embedded(max(count_cores(), actors), **logging_options)
         return True
+    stop_instance()  # the address "auto" could otherwise resolve to it
     head = find_head(address)
     env = build_runtime_env()
     _set_ray_reports(shown=False)
@@ -95,17 +105,21 @@ def connect(address: str | None, actors: int) -> bool:
 
 @contextmanager
 def keep_connected(address: str | None, actors: int) -> Iterator[None]:
-    """Keep one Ray connection open across several runs, so that Ray starts only once."""
+    """Keep one Ray connection open across several runs."""
     started = connect(address, actors)
     try:
         yield
+    except BaseException:
+        if started:
+            stop_instance()  # unlike disconnecting, this waits until no task can write to a run folder any more
+        raise
     finally:
         if started:
             disconnect()
 
 
 def disconnect() -> None:
-    """Disconnect from Ray, shutting it down if :func:`connect` started it."""
+    """Disconnect from Ray. An embedded Ray keeps running for the next connection."""
     shutdown_ray()
     _set_ray_reports(shown=True)
 

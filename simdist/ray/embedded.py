@@ -1,26 +1,33 @@
 """Embedded Ray instance that is private to this process, listens on loopback and uses a temporary folder.
 
+The instance keeps running until this process exits, so only the first run waits for it to start. Between runs, this
+process is disconnected: each connection is a new Ray job with new workers, and the user's own ``ray.init`` still works.
+
 Ray has no settings for some of this, so private Ray attributes are patched during startup. A Ray version that lacks
 an attribute keeps its default behavior, with a warning if that weakens the isolation.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.ray.fork_server import fork_server
-from simdist.ray.internals import patch_private
+from simdist.ray.internals import find_private, patch_private
 from simdist.ray.isolation import disable_api_server, ensure_auth_token, warn_not_isolated
+from simdist.ray.monitoring import skip_monitoring
 
 #: Bytes that Ray's longest socket path adds to the temporary directory, and the maximum length of a socket path.
 _SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
@@ -28,39 +35,157 @@ _SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
 #: Ray's setting for clusters of several machines. Without them, Ray uses only the loopback address.
 _CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
 
-#: Resources that are released when the embedded Ray shuts down.
-_resources = ExitStack()
+#: Prefixes of the environment variables that affect the fork server's imports.
+_IMPORT_VARIABLES = ("PYTHON", "LD_", "OMP_", "MKL_", "OPENBLAS_", "ATEN_", "TORCH_", "PYTORCH_")
+
+#: Seconds that each of Ray's processes gets to stop its children and exit before it is killed.
+_EXIT_SECONDS = 2
+
+
+@dataclass(frozen=True)
+class _Server:
+    """A running fork server.
+
+    Attributes:
+        arguments: see :func:`simdist.ray.fork_server.fork_server`.
+        variables: the environment variables that its imports depend on.
+    """
+
+    arguments: list[str]
+    variables: dict[str, str]
+    cleanup: ExitStack
+
+
+@dataclass(frozen=True)
+class _Instance:
+    """A running embedded Ray.
+
+    Attributes:
+        inherited: the result of :func:`_get_inherited_state` when the instance started.
+    """
+
+    address: str
+    cpus: int
+    inherited: object
+    processes: list[subprocess.Popen[bytes]]
+    cleanup: ExitStack
+
+    def is_reusable(self, cpus: int) -> bool:
+        """Return whether this instance is intact and can stand in for a new one with ``cpus`` CPU slots."""
+        alive = all(process.poll() is None for process in self.processes)
+        return bool(self.processes) and alive and cpus <= self.cpus and self.inherited == _get_inherited_state()
+
+
+@dataclass
+class _Running:
+    """The background processes that one process owns."""
+
+    server: _Server | None = None
+    instance: _Instance | None = None
+
+
+#: Keyed by the owner's process ID, so that a forked child neither uses nor stops those of its parent.
+_running: defaultdict[int, _Running] = defaultdict(_Running)
+
+
+def preload_workers() -> None:
+    """Start importing the workers' modules in the background, unless Ray is already connected.
+
+    These imports take longer than the rest of Ray's startup, so call this as soon as an embedded Ray is known to be
+    needed. It returns at once and imports neither torch nor Ray in this process.
+    """
+    if sys.platform != "linux" or ("ray" in sys.modules and sys.modules["ray"].is_initialized()):
+        return
+    running = _running[os.getpid()]
+    variables = {name: value for name, value in os.environ.items() if name.startswith(_IMPORT_VARIABLES)}
+    variables.pop("PYTHONBREAKPOINT", None)  # Ray sets it on connecting
+    if running.server is None or running.server.variables != variables:
+        stop_embedded()
+        with ExitStack() as stack:
+            arguments = stack.enter_context(fork_server(stack.enter_context(_socket_tempdir())))
+            running.server = _Server(arguments, variables, stack.pop_all())
 
 
 def start_embedded(cpus: int, **quiet: Any) -> None:
-    """Start a local Ray with ``cpus`` CPU slots and no dashboard, and connect to it; clean up if startup fails."""
+    """Connect to the embedded Ray, first starting one with ``cpus`` CPU slots unless a suitable one is running."""
+    preload_workers()
     import ray
 
+    running = _running[os.getpid()]
+    if running.instance is not None and running.instance.is_reusable(cpus):
+        try:
+            with preserve_sigterm_handler(), bind_to_loopback():
+                ray.init(running.instance.address, **quiet)
+        except BaseException:
+            stop_instance()
+            raise
+        return
+    stop_instance()
     ensure_auth_token()
     started: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
-        temp_root = tempfile.gettempdir()
-        fits = len(os.fsencode(temp_root)) + _SOCKET_SUFFIX_BYTES <= _MAX_SOCKET_PATH_BYTES
-        folder = stack.enter_context(locked_tempdir(Path(temp_root if fits else "/tmp")))
-        fork_args = stack.enter_context(fork_server(folder)) if sys.platform == "linux" else []
+        folder = stack.enter_context(_socket_tempdir())
         stack.callback(_kill_all, started)
         with (
             preserve_sigterm_handler(),
             bind_to_loopback(),
             disable_api_server(),
-            _manage_processes(started, fork_args),
+            skip_monitoring(),
+            _manage_processes(started, running.server.arguments if running.server else []),
         ):
             # Without "local", Ray would attach to any cluster that is running on this machine.
             ray.init("local", num_cpus=cpus, include_dashboard=False, _temp_dir=str(folder / "ray"), **quiet)
-        _resources.push(stack.pop_all())
+        address = ray.get_runtime_context().gcs_address
+        running.instance = _Instance(address, cpus, _get_inherited_state(), started, stack.pop_all())
 
 
 def shutdown_ray() -> None:
-    """Disconnect from Ray, shutting it down if this process started it."""
+    """Disconnect from Ray, which ends the job and its workers, and leave an embedded instance running."""
     import ray
 
-    with _resources:
-        ray.shutdown()
+    # Ray stops the processes of the node that it finds here. Without this name, the next run starts a new instance.
+    worker = find_private("ray._private.worker")
+    instance = _running[os.getpid()].instance
+    if instance is not None and instance.processes and hasattr(worker, "_global_node"):
+        worker._global_node = None
+    ray.shutdown()
+
+
+def stop_instance() -> None:
+    """Stop the embedded Ray if it is running, but not the fork server."""
+    running = _running[os.getpid()]
+    instance, running.instance = running.instance, None
+    if instance is not None:
+        import ray
+
+        with instance.cleanup:
+            if ray.is_initialized() and ray.get_runtime_context().gcs_address == instance.address:
+                ray.shutdown()
+
+
+@atexit.register
+def stop_embedded() -> None:
+    """Stop the embedded Ray and the fork server if they are running, and remove their folders."""
+    running = _running[os.getpid()]
+    server, running.server = running.server, None
+    with server.cleanup if server else nullcontext():
+        stop_instance()
+
+
+def _get_inherited_state() -> object:
+    """Return the environment, the identity of the working directory and the current thread.
+
+    Ray passes the first two on to its workers, and Linux kills Ray's processes when the thread that started them ends.
+    """
+    folder = os.stat(os.curdir)
+    return dict(os.environ), folder.st_dev, folder.st_ino, threading.current_thread()
+
+
+def _socket_tempdir() -> AbstractContextManager[Path]:
+    """Return a context manager for a temporary folder whose path is short enough for Ray's sockets."""
+    root = tempfile.gettempdir()
+    fits = len(os.fsencode(root)) + _SOCKET_SUFFIX_BYTES <= _MAX_SOCKET_PATH_BYTES
+    return locked_tempdir(Path(root if fits else "/tmp"))
 
 
 @contextmanager
@@ -133,6 +258,9 @@ def _insert_fork_client(word: str, forked: Sequence[str]) -> str:
 
 def _kill_all(processes: list[subprocess.Popen[bytes]]) -> None:
     for process in reversed(processes):
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(timeout=_EXIT_SECONDS)
         process.kill()
         with suppress(subprocess.TimeoutExpired):
             process.wait(timeout=5)

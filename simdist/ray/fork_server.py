@@ -1,9 +1,9 @@
 """Fork server that imports the actors' modules once and then forks each Ray worker process.
 
-Importing torch and this package takes about 3 s of CPU time, so eight actors on two cores would spend 12 s on imports.
-The server is independent of Ray: each fork runs Ray's worker script from the start, with the environment, working
-directory, priority and standard streams that Ray gave to :mod:`simdist.ray.fork_client`. On any failure, workers start
-normally instead.
+Importing torch and this package takes seconds of CPU time, which each actor would otherwise spend. The server
+is independent of Ray, so it can outlive a Ray instance: each fork runs Ray's worker script from the start, with the
+environment, working directory, priority and standard streams that Ray gave to :mod:`simdist.ray.fork_client`. On any
+failure, workers start normally instead.
 """
 
 from __future__ import annotations
@@ -27,16 +27,22 @@ from simdist.ray.fork_client import OOM_SCORE_ADJ
 
 CLIENT = Path(__file__).with_name("fork_client.py")
 
-#: Modules that every actor imports. None of them may start a thread, as pyarrow (used to write results) does.
-MODULES = ("simdist.runs.builders", "simdist.ray.engine")
+#: Modules that every actor imports. None of them may start a thread, as pyarrow (used to write results) does. Ray
+#: itself reads the worker's job ID from the environment when it is imported, so only its dependencies are preloaded.
+MODULES = (
+    *("simdist.runs.builders", "simdist.ray.engine", "simdist.ray.event_engine"),
+    *("requests", "jsonschema", "filelock", "google.protobuf.json_format"),
+)
 
 #: Timeout, in seconds, for reading a client's request.
 REQUEST_SECONDS = 5
 
 #: Server script. It imports from the parent's ``sys.path`` and passes Python's default path on to its forks.
 _PROGRAM = """
-import json, sys
-own, sys.path = [path for path in sys.path if path], json.loads(sys.argv[1])
+import sys
+own = sys.path = [path for path in sys.path if path]  # never import from the working directory
+import json
+sys.path = json.loads(sys.argv[1])
 from simdist.ray.fork_server import serve
 serve(int(sys.argv[2]), own)
 """
@@ -79,13 +85,14 @@ def serve(listening: int, path: Sequence[str]) -> None:
         listening: file descriptor of the listening socket.
         path: module search path of the forked scripts, in addition to their own folder.
     """
+    gc.disable()  # imports create few cycles, and searching for them takes a tenth of the time
     for name in MODULES:
         with suppress(ImportError):  # the worker will report the error itself
             importlib.import_module(name)
     if len(os.listdir("/proc/self/task")) > 1:
         return  # forking is unsafe: locks held by other threads would stay locked in the child
-    gc.collect()
     gc.freeze()  # otherwise each child's first collection would copy the shared pages
+    gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children automatically
     command = None
     with socket.socket(fileno=listening) as listener:
@@ -94,6 +101,7 @@ def serve(listening: int, path: Sequence[str]) -> None:
                 return
             with listener.accept()[0] as connection:
                 command = _fork_for_client(connection)
+    importlib.invalidate_caches()
     sys.argv, sys.path = command, [str(Path(command[0]).parent), *path]
     runpy.run_path(command[0], run_name="__main__")
 

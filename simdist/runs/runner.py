@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from simdist.errors import ProgramError, format_command, trap_exit
 from simdist.machine.numerics_fingerprint import get_fingerprint
 from simdist.ray.address import reject_client_address
+from simdist.ray.embedded import preload_workers
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.progress import Progress, print_summary
@@ -63,6 +64,8 @@ def run(
     """
     if ray_address is not None:
         reject_client_address(ray_address)
+    elif scenario.engine.name == "ray":
+        preload_workers()
     job, pricer = prepare_run(scenario)
     # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
     environment = _describe_environment(scenario, job)

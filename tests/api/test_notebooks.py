@@ -6,6 +6,8 @@ import linecache
 import os
 import pickle
 import sys
+import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -19,6 +21,7 @@ from simdist.files.sibling_imports import USER_MODULE_PREFIX
 from simdist.ray.runtime_env import PortableConfig
 from simdist.registry import register_notebook_definitions
 from tests.api.small import scenario
+from tests.runs.test_bad_runs import descendants
 
 ROOT = Path(__file__).parents[2]
 CELL = """
@@ -204,16 +207,19 @@ except KeyboardInterrupt as stop:
     print(stop)
 resumed = simdist.resume("stopped", settings={"engine.name": "ray", "engine.actors": 2})
 print(resumed.summary["params_sha256"] == study[0].summary["params_sha256"])
-import psutil
-print([child.name() for child in psutil.Process().children(recursive=True)])
+import ray
+print(ray.is_initialized())
 """
     again = "study.plot.loss_vs_time()"
     book.cells += [nbformat.v4.new_code_cell(again), nbformat.v4.new_code_cell(more)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    mark = uuid.uuid4().hex
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "SIMDIST_TEST_MARK": mark}
     nbclient.NotebookClient(book, timeout=200, resources={"metadata": {"path": str(tmp_path)}}).execute(env=environment)
     drawn, priced, again_drawn, stopped = [cell for cell in book.cells if cell.cell_type == "code"]
     for one in (drawn, again_drawn):
         assert any("image/png" in output.get("data", {}) for output in one.outputs)
     assert "text/html" in priced.outputs[-1].data
     printed = "".join(output.text for output in stopped.outputs if output.get("name") == "stdout")
-    assert "after step 5\nTrue\n[]\n" in printed
+    assert "after step 5\nTrue\nFalse\n" in printed
+    while descendants(mark):  # the embedded Ray ends with the kernel
+        time.sleep(0.1)

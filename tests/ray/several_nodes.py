@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
 
 from simdist.ray.embedded import bind_to_loopback
 from simdist.ray.isolation import disable_api_server
+from simdist.ray.monitoring import skip_monitoring
 
 #: Object store size in bytes. It is small because each node allocates it in /dev/shm.
 STORE = 100 * 2**20
@@ -18,17 +20,26 @@ STORE = 100 * 2**20
 SETTINGS = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_raylet_start_wait_time_s": "120",
+    "RAY_health_check_period_ms": "1000",  # notice a killed node after 5 s instead of 15 s
 }
 
 
 @contextmanager
 def cluster_of(*cpus: int) -> Iterator[Any]:
     """Yield a ``ray.cluster_utils.Cluster`` on loopback: a head without CPUs and one node per entry of ``cpus``."""
+    from ray._private.node import Node
     from ray.cluster_utils import Cluster
 
     assert not ray.is_initialized()
     head = {"num_cpus": 0, "object_store_memory": STORE, "include_dashboard": False}
-    with pytest.MonkeyPatch.context() as patch, bind_to_loopback(), disable_api_server():
+    start_monitor = Node.start_monitor  # kept, because simdist reads its status reports on a cluster
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        bind_to_loopback(),
+        disable_api_server(),
+        skip_monitoring(),
+        mock.patch.object(Node, "start_monitor", start_monitor),
+    ):
         for name, value in SETTINGS.items():
             patch.setenv(name, value)
         cluster = Cluster(initialize_head=True, head_node_args=head)

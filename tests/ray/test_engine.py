@@ -109,12 +109,13 @@ def summary_of(chosen: Scenario, folder: Path) -> dict[str, Any]:
 
 @pytest.fixture
 def own_ray() -> None:
-    """Leave the Ray that files share."""
+    """Stop the Ray that files share, and its fork server."""
     shared.end()
+    ray_embedded.stop_embedded()
 
 
 @pytest.mark.slow
-def test_an_interrupted_run_shuts_its_ray_down_and_leaves_no_folder_of_its_own(
+def test_an_interrupted_run_disconnects_and_stopping_ray_removes_its_folders(
     own_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An embedded Ray listens on loopback only, also by Ray's own name for it, and whatever Ray was told before."""
@@ -138,7 +139,7 @@ def test_an_interrupted_run_shuts_its_ray_down_and_leaves_no_folder_of_its_own(
         with engine:
             assert [node["NodeManagerAddress"] for node in ray.nodes()] == ["127.0.0.1"]
             assert signal.getsignal(signal.SIGTERM) is before, "Ray's own handler would end this process unsaved"
-            assert [folder.exists() for folder in folders] == [True]
+            assert [folder.exists() for folder in folders] == [True, True]
             for outcome in engine.steps(1, 3):
                 assert outcome.step == 1
                 raise KeyboardInterrupt
@@ -146,6 +147,7 @@ def test_an_interrupted_run_shuts_its_ray_down_and_leaves_no_folder_of_its_own(
     with pytest.raises(KeyboardInterrupt):
         interrupted()
     assert not ray.is_initialized()
+    ray_embedded.stop_embedded()
     assert not any(folder.exists() for folder in folders)
 
 

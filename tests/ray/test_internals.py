@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from simdist.ray import address, cluster, embedded, isolation, runtime_env
+from simdist.ray import address, cluster, embedded, isolation, monitoring, runtime_env
 from simdist.ray.internals import find_private
 
 #: Private name -> the context manager that patches it, and whether its absence weakens the isolation.
@@ -16,6 +16,9 @@ PATCHES = {
     "ray._private.utils:set_sigterm_handler": (embedded.preserve_sigterm_handler, False),
     "ray._private.ray_constants:ENABLE_RAY_CLUSTER": (embedded.bind_to_loopback, True),
     "ray._private.services:ConsolePopen": (lambda: embedded._manage_processes([], []), False),
+    "ray._private.node:Node.start_monitor": (monitoring.skip_monitoring, False),
+    "ray._private.node:Node.start_log_monitor": (monitoring.skip_monitoring, False),
+    "ray._private.services:start_ray_process": (monitoring.skip_monitoring, False),
     "ray._private.node:Node.start_api_server": (isolation.disable_api_server, True),
     "ray._private.worker:upload_py_modules_if_needed": (runtime_env.upload_full_package, False),
 }
@@ -26,6 +29,7 @@ def test_tested_ray_has_every_private_name():
     source = "".join(file.read_text("utf-8") for file in Path(embedded.__file__).parent.glob("*.py"))
     names = [*PATCHES, "ray._private.worker:print_to_stdstream", *re.findall(r'find_private\("(.*?)"\)', source)]
     assert [name for name in names if find_private(name) is None] == []
+    assert hasattr(find_private("ray._private.worker"), "_global_node")
     assert find_private("ray._private.ray_constants:ENABLE_RAY_CLUSTERS_ENV_VAR") == embedded._CLUSTER_VARIABLE
 
 

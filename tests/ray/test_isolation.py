@@ -70,8 +70,8 @@ def test_local_ray_contacts_no_host_and_leaves_home_empty(kind, tmp_path):
     assert result.returncode == 0, result.stderr
     assert (site / "blocked").read_text().split() == ["control.invalid"]
     processes = (site / "processes").read_text()
-    assert "agent.py" in processes, "the mock must reach Ray's child processes"
-    assert "dashboard.py" not in processes
+    assert "runtime_env/agent/main.py" in processes, "the mock must reach Ray's child processes"
+    assert [name for name in ("dashboard.py", "dashboard/agent.py", "log_monitor.py") if name in processes] == []
     assert list(home.iterdir()) == []
 
 

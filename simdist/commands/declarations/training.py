@@ -53,6 +53,7 @@ def demo(
     Trains AdamW, Muon, Dion and Orth-Dion on eight emulated workers (a few minutes), simulates each bandwidth and
     writes a report to runs/bandwidth_vs_convergence. Finished runs are reused.
     """
+    _preload_ray_workers(["engine.name=ray", *(changes or [])], engine, ray_address, parallel)
     from simdist.commands.init_command import find_examples
     from simdist.commands.sweep_command import sweep_command
     from simdist.registry import load_file
@@ -88,6 +89,7 @@ def run(
     trust: TRUST = False,
 ) -> dict[str, Any]:
     """Train once, counting bytes and simulating time."""
+    _preload_ray_workers(changes, engine, ray_address)
     from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_scenario, parse_set
 
@@ -133,6 +135,7 @@ def resume(
 
     On the same mesh and kind of processor, the result is bitwise identical to an uninterrupted run.
     """
+    _preload_ray_workers(changes, engine, ray_address)
     from simdist.files.import_trust import block_bundled_imports
     from simdist.results.io.staging import open_results
     from simdist.runs.callbacks import RunCallbacks
@@ -182,6 +185,7 @@ def sweep(
 
     Finished runs are skipped, so rerunning the command resumes the sweep.
     """
+    _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
@@ -233,6 +237,7 @@ def tune(
     --over gives the initial grid, most important key first. The grid grows until the best value is bracketed. Report
     final results on other seeds. All trials are kept, and rerunning the command resumes the search.
     """
+    _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.tune_command import tune_command
     from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load, parse_over, parse_set
@@ -275,6 +280,7 @@ def study(
     --set takes scenario keys (steps=20) and study keys (seeds=[0,1], tuning.trials=5). Rerunning the command resumes
     the study.
     """
+    _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.study_command import study_command
     from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import parse_set
@@ -298,6 +304,17 @@ def study(
             apart=as_json,
             verbose=verbose,
         )
+
+
+def _preload_ray_workers(
+    changes: list[str] | None, engine: str | None, ray_address: str | None, parallel: int | None = None
+) -> None:
+    """If the options ask for an embedded Ray, let its workers import torch at the same time as this process."""
+    engines = [text for text in collect_overrides(changes, engine) if text.startswith("engine.name=")]
+    if ray_address in (None, "local") and (engines[-1:] == ["engine.name=ray"] or (parallel or 1) > 1):
+        from simdist.ray.embedded import preload_workers
+
+        preload_workers()
 
 
 def _read_result(folder: Path, shown: str) -> dict[str, Any]:

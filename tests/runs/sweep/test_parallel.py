@@ -53,7 +53,7 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tm
     yield called
     import ray
 
-    assert not ray.is_initialized(), "a Ray that a sweep has started ends with it"
+    assert not ray.is_initialized(), "a sweep disconnects from Ray when it ends"
 
 
 def summary(run: Path) -> dict[str, Any]:
