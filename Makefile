@@ -4,11 +4,13 @@ SHELL := bash -o pipefail
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.installed
+RUNTIME := .venv/.installed-runtime
+# pip would byte-compile every file, on one core. The demo compiles only what it imports, and `install` uses all cores.
+PIP_INSTALL = $(BIN)/python -m pip install --constraint constraints.txt --progress-bar off --no-compile
 # Show one line per package; the full output goes to .venv/install.log.
-PIP_INSTALL = $(BIN)/python -m pip install --constraint constraints.txt --progress-bar off
 SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do case $$first in \
 	Collecting | Processing) printf '  %4d s  %s\n' $$SECONDS "$${second\#\#*/}" ;; \
-	Installing) printf '  %4d s  unpacking and compiling\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
+	Installing) printf '  %4d s  unpacking\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
 # Two processes for two cores. Each file stays in one process, because fixtures such as a Ray cluster are expensive.
 # Keep the order from tests/conftest.py, which starts long files first to balance the processes.
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
@@ -27,24 +29,33 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install demo test test-slow test-gpu test-lowest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-slow test-gpu test-lowest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
 
-install: $(STAMP) ## create .venv with the pinned packages and simdist (PYTHON=python3.12 selects the interpreter)
+install: $(STAMP) ## create .venv with simdist, its extras and the tools (PYTHON=python3.12 selects the interpreter)
 
-$(STAMP): pyproject.toml constraints.txt
+install-runtime: $(RUNTIME) ## create .venv with simdist and its required packages only
+
+$(RUNTIME): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))' || \
 		{ echo "simdist: got `$(PYTHON) --version 2>&1` as $(PYTHON); expected Python 3.10 to 3.13: make $(MAKECMDGOALS) PYTHON=python3.12" >&2; exit 2; }
-	@echo "Installing simdist and its pinned packages in .venv; this takes about 3 minutes."
+	@echo "Installing simdist and its pinned packages in .venv; this takes about a minute."
 	@$(PYTHON) -m venv .venv
 	@$(PIP_INSTALL) hatchling editables $(SHOWN)
-	@$(PIP_INSTALL) --no-build-isolation --editable '.[dev]' $(SHOWN)
+	@$(PIP_INSTALL) --no-build-isolation --editable . $(SHOWN)
 	@touch $@
 	@echo "Installed: $(BIN)/simdist"
 
-demo: $(STAMP) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
+# Some packages ship files for other Python versions, which do not compile.
+$(STAMP): $(RUNTIME)
+	@echo "Installing the extras and development tools; this takes about two minutes."
+	@$(PIP_INSTALL) --no-build-isolation --editable '.[dev]' $(SHOWN)
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 .venv/lib || true
+	@touch $@
+
+demo: $(RUNTIME) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
 	@$(BIN)/simdist demo $(if $(DEMO),--out "$(DEMO)") $(ARGS)
 
 test: $(STAMP) ## run the quick test suite (about five minutes on two cores)
@@ -77,7 +88,7 @@ fidelity: $(STAMP) ## compare simulated times with the committed measurements
 fidelity-measure: $(STAMP) ## first measure missing cases (needs root, iproute2, python3-simgrid; up to an hour)
 	$(BIN)/python -m analysis.fidelity --measure
 
-bench: $(STAMP) ## measure emulation overhead (an hour on two idle cores, plus installing Flower once)
+bench: $(STAMP) ## measure emulation overhead (90 minutes on two idle cores, plus installing Flower once)
 	$(BIN)/python -m analysis.benchmarks --make-flower
 
 docs: $(STAMP) ## build the documentation in build/site and check its links
