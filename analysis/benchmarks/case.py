@@ -75,6 +75,7 @@ class Side:
         before: untimed setup command, run with the current interpreter in the same directory before each sample.
         reports: whether the last output line is JSON.
         threads: threads per process; defaults to ``Size.threads``.
+        source: returns the source tree in which the commands run; defaults to this one.
     """
 
     name: str
@@ -85,6 +86,7 @@ class Side:
     before: tuple[str, ...] | None = None
     reports: bool = True
     threads: int | None = None
+    source: Callable[[], Path] = field(default=lambda: ROOT)
 
 
 @dataclass(frozen=True)

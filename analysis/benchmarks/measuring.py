@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import datetime, timezone
 from importlib import metadata
 from pathlib import Path
@@ -22,7 +23,7 @@ from typing import Any
 from analysis.benchmarks.case import ROOT, Case, Question, Round, Sample, Side
 from simdist.errors import DISTRIBUTION
 
-PACKAGES = (DISTRIBUTION, "torch", "numpy", "ray", "pyarrow")
+PACKAGES = (DISTRIBUTION, "torch", "numpy", "numba", "ray", "pyarrow")
 #: Environment variable that holds a side's launch time on the system-wide clock.
 STARTED = "BENCHMARK_STARTED"
 
@@ -42,7 +43,7 @@ class Sampler:
     def __init__(self, threads: int, tell: Callable[[str], None]) -> None:
         self._threads = threads
         self._tell = tell
-        self._tuned: dict[tuple[str, ...], tuple[str, ...]] = {}
+        self._tuned: dict[tuple[Path, tuple[str, ...]], tuple[str, ...]] = {}
 
     def measure(self, case: Case) -> dict[str, Any]:
         """Measure a case and return its entry of ``results.json``.
@@ -75,10 +76,11 @@ class Sampler:
     def _tune(self, side: Side, limit: float) -> tuple[Side, tuple[str, ...]]:
         if side.tuned is None:
             return side, side.argv
-        if side.tuned not in self._tuned:
-            self._tell(f"choosing what suits {side.name} best")
-            self._tuned[side.tuned] = tuple(self._sample(side, side.tuned, limit)["arguments"])
-        return side, (*side.argv, *self._tuned[side.tuned])
+        key = side.source(), side.tuned
+        if key not in self._tuned:
+            self._tell(f"preparing {side.name}")
+            self._tuned[key] = tuple(self._sample(replace(side, reports=True), side.tuned, limit)["arguments"])
+        return side, (*side.argv, *self._tuned[key])
 
     def _sample(self, side: Side, argv: tuple[str, ...], limit: float) -> Sample:
         threads = side.threads or self._threads
@@ -88,11 +90,11 @@ class Sampler:
                 return [str(python), *(word.replace("{scratch}", scratch) for word in words)]
 
             if side.before is not None:
-                run(command(sys.executable, side.before), threads, limit, reports=False)
-            return run(command(side.python or sys.executable, argv), threads, limit, side.reports)
+                run(command(sys.executable, side.before), threads, limit, reports=False, cwd=side.source())
+            return run(command(side.python or sys.executable, argv), threads, limit, side.reports, side.source())
 
 
-def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample:
+def run(command: list[str], threads: int, limit: float, reports: bool, cwd: Path = ROOT) -> Sample:
     """Run one command and return what it printed as JSON, with its wall and CPU seconds.
 
     Raises:
@@ -108,7 +110,7 @@ def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        cwd=ROOT,
+        cwd=cwd,
         env=environment,
         start_new_session=True,
     ) as process:

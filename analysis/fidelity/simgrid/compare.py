@@ -70,8 +70,8 @@ def why_not() -> str | None:
     return None if done.returncode == 0 else f"{PYTHON} has no SimGrid: install Debian's python3-simgrid"
 
 
-def networks(latency: float) -> dict[str, Network]:
-    """Return the platforms: 16 workers, links of 1 Gbit/s (100 Mbit/s between islands), one latency for every link."""
+def networks(latency: float, workers: int = 16) -> dict[str, Network]:
+    """Return the platforms: links of 1 Gbit/s (100 Mbit/s between islands), one latency for every link."""
     topologies: dict[str, Topology] = {
         "star": Star(bandwidth=1e9, latency=latency),
         "two-level": TwoLevel(
@@ -79,7 +79,7 @@ def networks(latency: float) -> dict[str, Network]:
         ),
         "fat-tree": FatTree(bandwidth=1e9, latency=latency, oversubscription=2),
     }
-    return {name: topology.network(16) for name, topology in topologies.items()}
+    return {name: topology.network(workers) for name, topology in topologies.items()}
 
 
 def random_flows(network: Network, count: int, spread: float, seed: int) -> list[Flow]:

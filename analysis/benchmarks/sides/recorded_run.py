@@ -1,0 +1,25 @@
+"""Train the demo's scenario with the source tree in the working directory, and print the run folder as an argument.
+
+Usage: ``recorded_run.py STEPS``. It imports nothing from the project, so that it also runs in an older tree.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+
+def main(steps: str) -> None:
+    run = Path("build", f"retimed-run-{steps}").absolute()
+    shutil.rmtree(run, ignore_errors=True)
+    scenario = "scenarios/bandwidth_vs_convergence.py"
+    options = ("--engine", "stacked", "--set", f"steps={steps}", "--out", str(run), "--quiet")
+    subprocess.run([sys.executable, "-m", "simdist", "run", scenario, *options], check=True)
+    print(json.dumps({"arguments": [str(run)]}))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
