@@ -61,9 +61,8 @@ def advance(
         # Finish flows at their old rates first, so that rounding cannot stall a complete flow for a whole outage.
         _finish_flows(links, groups, hops, flows, filling, endings, totals, finished, now)
         for position in range(1, totals.known_links + 1):
-            if links[endings[position].link].flows:
-                _open_link(links, filling, totals, endings[position].link)
-    _start_flows(links, groups, hops, flows, filling, endings, totals, starts, now)
+            _open_link(links, filling, totals, endings[position].link)
+    _start_flows(links, groups, hops, flows, filling, endings, totals, capacities, starts, now)
     while True:
         attempts = 0
         while totals.open_links:
@@ -86,6 +85,7 @@ def _start_flows(
     filling: Mapping[int, HeapRow],
     endings: Mapping[int, HeapRow],
     totals: Totals,
+    capacities: Sequence[float],
     starts: Sequence[float],
     now: float,
 ) -> None:
@@ -107,11 +107,24 @@ def _start_flows(
                     totals.known_links += 1
                     _place(endings, totals.known_links, link_index, math.inf)
         if not group.flows:
-            group.rate, group.sent, group.since, group.bottleneck = 0.0, 0.0, now, hops[group.first_hop].link
+            group.rate, group.sent, group.since = 0.0, 0.0, now
         flow.key, flow.bits, flow.left, flow.right = starts[at], starts[at + 2], 0, 0
         flow.goal = group.sent + group.rate * (now - group.since) + flow.bits
         group.first_flow = _merge_flows(flows, group.first_flow, flow_index)
-        _add_to_group(links, hops, filling, totals, group, 1)
+        rate, bottleneck = math.inf, 0
+        for hop_index in range(group.first_hop, group.end_hop):
+            link_index = hops[hop_index].link
+            free = 0.0 if links[link_index].flows else capacities[link_index]
+            if free < rate:
+                rate, bottleneck = free, link_index
+            _add_crossing(links[link_index], hops, hop_index, not group.flows)
+        group.flows, group.bottleneck = group.flows + 1, bottleneck
+        totals.work += 2
+        if rate:  # The flow has its links to itself, as in most collectives, so nothing else changes.
+            group.rate = rate
+            _set_key(endings, totals.known_links, bottleneck, _end_time(group, flow))
+        else:
+            _open_route(links, hops, filling, totals, group)
         at += 4 + length
 
 
@@ -141,43 +154,47 @@ def _finish_flows(
                 totals.finished += 1
                 group.first_flow = _merge_flows(flows, flow.left, flow.right)
                 flow.left, totals.free_flow = totals.free_flow, flow_index
-                _add_to_group(links, hops, filling, totals, group, -1)
+                group.flows -= 1
+                totals.work += 2
+                for other in range(group.first_hop, group.end_hop):
+                    _remove_crossing(links[hops[other].link], hops, other, not group.flows)
+                _open_route(links, hops, filling, totals, group)
             hop_index = hops[hop_index].next  # An unlinked hop keeps its successor.
         if totals.finished == before:
             return
         _sift_down(endings, totals.known_links, 1, link_index, math.inf)
 
 
-def _add_to_group(
-    links: Mapping[int, Link],
-    hops: Mapping[int, Hop],
-    filling: Mapping[int, HeapRow],
-    totals: Totals,
-    group: Group,
-    change: int,
-) -> None:
-    """Add 1 or -1 to a group's flow count, keep its links' lists of active groups up to date, and open the links."""
-    group.flows += change
-    totals.work += 1
-    for hop_index in range(group.first_hop, group.end_hop):
+def _add_crossing(link: Link, hops: Mapping[int, Hop], hop_index: int, is_first: bool) -> None:
+    """Count one more flow on a link, and list its group there if it is the group's first."""
+    link.flows += 1
+    if is_first:
+        hops[hop_index].previous, hops[hop_index].next = 0, link.first_hop
+        hops[link.first_hop].previous = link.first_hop = hop_index
+
+
+def _remove_crossing(link: Link, hops: Mapping[int, Hop], hop_index: int, is_last: bool) -> None:
+    """Count one flow less on a link, and unlist its group there if it was the group's last."""
+    link.flows -= 1
+    if is_last:
         hop = hops[hop_index]
-        link = links[hop.link]
-        link.flows += change
-        if group.flows == change:
-            hop.previous, hop.next = 0, link.first_hop
-            hops[hop.next].previous = link.first_hop = hop_index
-        elif not group.flows:
-            hops[hop.next].previous = hop.previous
-            if hop.previous:
-                hops[hop.previous].next = hop.next
-            else:
-                link.first_hop = hop.next
-        _open_link(links, filling, totals, hop.link)
+        hops[hop.next].previous = hop.previous
+        if hop.previous:
+            hops[hop.previous].next = hop.next
+        else:
+            link.first_hop = hop.next
+
+
+def _open_route(
+    links: Mapping[int, Link], hops: Mapping[int, Hop], filling: Mapping[int, HeapRow], totals: Totals, group: Group
+) -> None:
+    for hop_index in range(group.first_hop, group.end_hop):
+        _open_link(links, filling, totals, hops[hop_index].link)
 
 
 def _open_link(links: Mapping[int, Link], filling: Mapping[int, HeapRow], totals: Totals, link_index: int) -> None:
-    """Mark a link for the next solve."""
-    if not links[link_index].is_open:
+    """Mark a link for the next solve, unless it is idle."""
+    if links[link_index].flows and not links[link_index].is_open:
         links[link_index].is_open = 1
         totals.open_links += 1
         filling[totals.open_links].link = link_index
@@ -200,8 +217,7 @@ def _open_dependent_links(
         while hop_index:
             group, hop_index = groups[hops[hop_index].group], hops[hop_index].next
             if follow_all or group.bottleneck == link_index:
-                for other in range(group.first_hop, group.end_hop):
-                    _open_link(links, filling, totals, hops[other].link)
+                _open_route(links, hops, filling, totals, group)
 
 
 def _fill_links(
@@ -340,7 +356,9 @@ def _place(heap: Mapping[int, HeapRow], position: int, link: int, key: float) ->
 SUBROUTINES = (
     _start_flows,
     _finish_flows,
-    _add_to_group,
+    _add_crossing,
+    _remove_crossing,
+    _open_route,
     _open_link,
     _open_dependent_links,
     _fill_links,

@@ -186,7 +186,7 @@ class FlowSimulator:
         solver, arrivals = self._solver, self._arrivals
         while solver.next_event <= to and solver.next_event < math.inf:
             self._now = solver.next_event
-            self._solve()
+            self._solve(self._now)
         if to > self._now:
             self._now = to
         arrived = []
@@ -194,10 +194,10 @@ class FlowSimulator:
             arrived.append(heapq.heappop(arrivals)[2])
         return arrived
 
-    def _solve(self) -> None:
-        """Start the new flows, update the rates, and schedule the arrivals of the flows that end now."""
+    def _solve(self, until: float = -math.inf) -> None:
+        """Start the new flows, update the rates, and schedule the arrivals of the flows that end by ``until``."""
         now, self._stale = self._now, False
-        if finished := self._solver.run(now, now):
+        if finished := self._solver.run(now, until):
             for key in sorted(finished[::2]):
                 flow_id, earliest_end, latency = self._sending.pop(key)
                 self._counter += 1

@@ -11,7 +11,7 @@ import pytest
 
 from simdist.errors import RunError
 from simdist.network import FatTree, FlowSimulator, Route, Sharing, Star, TwoLevel, drain, flow_solver
-from simdist.network.bandwidth_variation import Jitter, Outage
+from simdist.network.bandwidth_variation import Jitter, Outage, OutageVariation
 from simdist.network.flow_simulator import WindowLimit
 from tests.network.plain_flow_simulator import simulate_plainly
 
@@ -104,6 +104,11 @@ def test_a_stalled_flow_is_reported_although_others_finish(budget, set_budget):
     sharing = Sharing(np.array([0.0, 8.0]), names=("radio", "cable"))
     with pytest.raises(RunError, match="radio"):
         drain(sharing, [Route((0,), 0.0), Route((1,), 0.0), Route((1,), 0.0)], [1, 1, 2])
+
+
+def test_a_flow_that_ends_as_an_outage_begins_is_not_delayed_by_one_that_starts_then():
+    sharing = Sharing(np.array([8.0]), OutageVariation([Outage(start=1, duration=5)], ["cable"]))
+    assert simulate(sharing, [Route((0,), 0.0)] * 2, [1, 1], [0.0, 1.0]) == [(0, 1.0), (1, 7.0)]
 
 
 @pytest.mark.parametrize("link", [-1, 2])

@@ -88,18 +88,20 @@ class SimulatedTransport:
             number, transfers = started
             needs_ack = segments.asks and any(size for *_, size in transfers)
             proceed = partial(self.send_collective, group, segments, over)
+            # With barrier rounds only the arrival matters, so departure and arrival are one event.
+            on_arrival = partial(self._on_barrier_arrival, segments, number, proceed)
+            tail = segments.tail
             for source, target, size in transfers:
                 route = self._network.route(group[source], group[target])
-                if segments.tail is not None:
-                    route = segments.tail._replace(links=route.links)
+                if tail is not None:
+                    route = Route(route.links, tail.latency, tail.word, tail.window)
                 if segments.in_flight == 1:
-                    # With barrier rounds only the arrival matters, so departure and arrival are one event.
-                    self._start(route, size, partial(self._on_barrier_arrival, segments, number, proceed))
+                    self._start(route, size, on_arrival)
                 else:
                     on_departure = partial(
                         self._on_departure, segments, number, route.latency, needs_ack * route.word, proceed
                     )
-                    self._start(route._replace(latency=0.0), size, on_departure)
+                    self._start(Route(route.links, 0.0, route.word, route.window), size, on_departure)
         if segments.is_finished:
             over()
 
