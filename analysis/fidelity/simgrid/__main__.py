@@ -47,9 +47,6 @@ def measure() -> list[dict[str, str]]:
                             "max_deviation": f"{apart.max():.2e}",
                             "median_deviation": f"{np.median(apart):.2e}",
                             "max_deviation_of_lazy": f"{lazily.max():.2e}",
-                            "messages_per_cpu_second": f"{count / ours.cpu_seconds:.0f}",
-                            "simgrid_messages_per_cpu_second": f"{count / theirs.cpu_seconds:.0f}",
-                            "simgrid_lazy_messages_per_cpu_second": f"{count / lazy.cpu_seconds:.0f}",
                         }
                     )
                     print(*rows[-1].values(), sep="\t", flush=True)
@@ -58,7 +55,7 @@ def measure() -> list[dict[str, str]]:
 
 def summary(rows: list[dict[str, str]]) -> tuple[list[str], bool]:
     """Return the lines of the table by topology and latency, and whether the target is met."""
-    lines = ["topology    latency      model  max apart   median  messages per CPU s: here  SimGrid"]
+    lines = ["topology    latency      model  max apart   median"]
     met = True
     for latency in dict.fromkeys(row["link_latency"] for row in rows):
         for name in dict.fromkeys(row["topology"] for row in rows):
@@ -67,13 +64,9 @@ def summary(rows: list[dict[str, str]]) -> tuple[list[str], bool]:
             worst = max(float(row["max_deviation"]) for row in own)
             middle = np.median([float(row["median_deviation"]) for row in own])
             met &= worst <= TARGET or not same
-            here, there = (
-                np.median([float(row[key]) for row in own])
-                for key in ("messages_per_cpu_second", "simgrid_messages_per_cpu_second")
-            )
             lines.append(
                 f"{name:<11}{float(latency) * 1e6:>6.0f} us{'same' if same else 'different':>11}"
-                f"{worst:>11.1e}{middle:>9.1e}{here:>25.0f}{there:>9.0f}"
+                f"{worst:>11.1e}{middle:>9.1e}"
             )
     return lines, met
 
