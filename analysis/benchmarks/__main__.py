@@ -3,7 +3,7 @@
 Writes all samples to ``results.json``, prints a table and draws the figures. Exits with status 1 if a case fails or
 misses its target. Keep the machine idle while it runs.
 
-    python -m analysis.benchmarks                      # all cases, about an hour on 2 idle cores
+    python -m analysis.benchmarks                      # all cases, about 90 minutes on 2 idle cores
     python -m analysis.benchmarks --only step_time     # rerun one case and keep the other results
     python -m analysis.benchmarks --report             # table and figures from saved results
     python -m analysis.benchmarks --quick --out DIR    # smoke test at tiny sizes

@@ -139,9 +139,19 @@ def test_a_tuned_side_gets_what_its_choice_prints_and_asks_once(tmp_path: Path) 
     assert log.read_text() == "x"
 
 
+def test_a_side_runs_and_is_prepared_in_its_own_source_tree(tmp_path: Path) -> None:
+    choice = ("-c", "import os, json; print(json.dumps({'arguments': [os.getcwd()]}))")
+    code = "import os, sys, json; print(json.dumps({'folders': [sys.argv[1], os.getcwd()]}))"
+    sides = script("here", code, tuned=choice), script("there", code, tuned=choice, source=lambda: tmp_path)
+    [found] = SILENT.measure(a_case(*sides, rounds=1))["rounds"]
+    assert found["here"]["folders"] == [str(HERE.parents[1])] * 2
+    assert found["there"]["folders"] == [str(tmp_path)] * 2
+
+
 def test_every_case_has_its_targets_and_describes_its_sides() -> None:
     targets = {q.what: q.limit for case in all_cases(FULL).values() for q in case.questions if q.limit is not None}
-    limits = [0.05, 0.05, 1.0, 1.0, 1.15, 1.2, 1.25, 1.3, 1.35, 1.4, *[1.5] * 5, 2.0, 2.0, *[1.5e9] * 4]
+    ratios = [0.05, 0.05, *[0.1] * 22, 1 / 3, 0.5, 0.5, 1.0, 1.0, 1.15, 1.2, 1.25, 1.3, 1.35, 1.4, *[1.5] * 5, 2.0]
+    limits = [*ratios, 2.0, 2.0, 4.0, 5.0, 20.0, *[1.5e9] * 4]
     assert sorted(targets.values()) == limits, targets
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
