@@ -25,6 +25,7 @@ from simdist.engines.ipc.base import Exchange, TensorSpec
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
 from simdist.engines.payload_encoding import COLLECTIVE_NAMES
 from simdist.errors import InputError, ProgramError, trap_exit
+from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
@@ -196,6 +197,7 @@ class LockstepBlock:
     @trap_exit(ProgramError)
     def start(self) -> None:
         """Create the workers' initial states."""
+        raise_allocator_thresholds()
         self.states, ops = self._drive([self.program.start(worker) for worker in self.workers])
         if any(ops):
             raise ProgramError(

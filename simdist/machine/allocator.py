@@ -6,12 +6,30 @@ import ctypes
 import platform
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 
 #: Parameter numbers of ``mallopt``, from glibc's malloc.h.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -3, -4
 _RETAINING = {_MMAP_MAX: 0, _TRIM_THRESHOLD: -1}
-#: glibc's default number of mappings, and the thresholds to which it adapts once large buffers have been freed.
-_USUAL = {_MMAP_MAX: 65536, _MMAP_THRESHOLD: 32 * 2**20, _TRIM_THRESHOLD: 64 * 2**20}
+#: glibc's default number of mappings, its highest mapping threshold, and room for the activations of a small model.
+_USUAL = {_MMAP_MAX: 65536, _MMAP_THRESHOLD: 32 * 2**20, _TRIM_THRESHOLD: 128 * 2**20}
+
+
+@cache
+def raise_allocator_thresholds() -> None:
+    """Let this process keep up to 128 MiB of freed memory. Later calls, and other C libraries, have no effect.
+
+    By default glibc keeps twice the largest buffer freed so far. A step on a small model frees many small buffers at
+    once, so every step would map its activations again.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        _set_parameters(_USUAL)
+
+
+def _set_parameters(values: dict[int, int]) -> None:
+    libc = ctypes.CDLL(None)
+    for parameter, value in values.items():
+        libc.mallopt(parameter, value)
 
 
 @contextmanager
@@ -24,12 +42,10 @@ def retain_freed_memory(enabled: bool = True) -> Iterator[None]:
     if not enabled or platform.libc_ver()[0] != "glibc":
         yield
         return
-    libc = ctypes.CDLL(None)
-    for parameter, value in _RETAINING.items():
-        libc.mallopt(parameter, value)
+    raise_allocator_thresholds()  # A first call inside the block would end the retention.
+    _set_parameters(_RETAINING)
     try:
         yield
     finally:
-        for parameter, value in _USUAL.items():
-            libc.mallopt(parameter, value)
-        libc.malloc_trim(0)
+        _set_parameters(_USUAL)
+        ctypes.CDLL(None).malloc_trim(0)
