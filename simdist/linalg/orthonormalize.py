@@ -115,13 +115,14 @@ def infer_precision(x: Tensor) -> Tensor:
     """
     precision = torch.full_like(x[..., :1, :1], torch.finfo(x.dtype).eps, dtype=torch.float64)
     for coarser in (torch.float32, torch.float16, torch.bfloat16):
-        precision = torch.where(_is_representable(x, coarser), torch.finfo(coarser).eps, precision)
+        if coarser != x.dtype:
+            precision = torch.where(_is_representable(x, coarser), torch.finfo(coarser).eps, precision)
     return precision
 
 
 def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
     """Return whether ``dtype`` represents all entries of each matrix exactly, ``[..., 1, 1]``."""
-    return (x.to(dtype).to(x.dtype) == x).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
+    return (x.to(dtype).to(x.dtype) == x).all(dim=(-2, -1), keepdim=True)
 
 
 def factorize_gram(
@@ -147,7 +148,7 @@ def factorize_gram(
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)
     gram = gram.double()
-    finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
+    finite = torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     half = _is_representable(gram, torch.float16)
     finite = finite & ~(half & (gram.amax(dim=(-2, -1), keepdim=True) == _FP16_MAX))
     gram = torch.where(finite, gram, torch.zeros_like(gram))
@@ -187,10 +188,10 @@ def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFa
     conditioning. Unless this is the ``last`` Cholesky QR pass, all columns are kept and the next pass decides which to
     drop. Other matrices keep ``plain``.
     """
-    finite = torch.isfinite(gram).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
-    shifts = finite & (plain.precision > torch.finfo(torch.float32).eps)
+    shifts = plain.precision > torch.finfo(torch.float32).eps
     if not decide(shifts.any(), planned=False):
         return plain
+    shifts = shifts & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     keep = plain.keep if last else plain.keep | shifts
     inexact = torch.zeros_like(shifts)
     # All-zero padding matrices look like 16-bit ones; exclude them so that they do not trigger an SVD at every step.

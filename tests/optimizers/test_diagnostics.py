@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Dion, MeshShape, OrthDion
+from simdist.optimizers.low_rank.diagnostics import _safe_svd
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.program.random import normal
 from tests.optimizers import references
@@ -156,3 +157,15 @@ def test_zero_matrices_have_finite_rows(rule: LowRankOptimizer) -> None:
             assert all(math.isfinite(value) for value in values.values())
             ratios = ("nu", "delta", "kf_ratio", "gap_ratio", "reentry", "column_norm_ratio", "state_drift")
             assert all(values[name] == 0 for name in ratios)
+
+
+@pytest.mark.parametrize("shape", [(9, 6), (6, 9)])
+def test_the_gram_matrix_gives_the_same_spectrum_as_an_svd(shape: tuple[int, int]) -> None:
+    full = normal(shape, 0, "matrix")
+    x = torch.stack([full, 1e-30 * full, full[:, :1] * full[:1], 0 * full, math.nan * full])
+    (values, vectors), (expected, basis) = (_safe_svd(x, 3, by_gram) for by_gram in (True, False))
+    scale = torch.tensor([1, 1e30, 1, 1, 1], dtype=torch.float64).unsqueeze(1)
+    torch.testing.assert_close(values * scale, expected * scale, rtol=0, atol=1e-6, equal_nan=True)
+    torch.testing.assert_close((vectors @ vectors.mT)[:2], (basis @ basis.mT)[:2])
+    # The basis stays orthonormal if the matrix has a lower rank.
+    torch.testing.assert_close(vectors.mT @ vectors, torch.eye(3, dtype=torch.float64).expand(5, 3, 3))

@@ -53,8 +53,8 @@ async def record_low_rank_diagnostics(
     before = seen.gathered - seen.gradient
     # Broadcast the worker dimensions: every term has those of M = G + R, except possibly the gradient.
     terms = (buffer, seen.gradient, seen.gathered - seen.captured, seen.gathered, before @ seen.u)
-    lead = torch.broadcast_shapes(*(term.shape[:-2] for term in terms))
-    squares = torch.stack([t.double().square().sum(dim=(-2, -1)).expand(lead) for t in terms], dim=-1)
+    sums = [term.double().square().sum(dim=(-2, -1)) for term in terms]
+    squares = torch.stack(torch.broadcast_tensors(*sums), dim=-1)  # type: ignore[no-untyped-call]  # not annotated
     squares = await mesh.replicas.mean(await mesh.shards.sum(squares))
     w, vbar = seen.w.double(), seen.vbar.double()
     gram = await mesh.replicas.mean(await mesh.shards.sum(vbar.mT @ vbar))
@@ -104,8 +104,9 @@ async def _spectrum(stack: Stack, worker: Worker, seen: StepIntermediates) -> Te
 
     async def owned(rows: Tensor) -> tuple[Tensor, Tensor]:
         whole = await mesh.shards.all_gather(await mesh.replicas.mean(rows.double()), dim=-2)
-        values, vectors = _safe_svd(owners.share(whole, dim=-3)[..., : stack.shape[0], :])
-        return values, vectors[..., : u.shape[-1]] * active
+        matrices = owners.share(whole, dim=-3)[..., : stack.shape[0], :]
+        values, vectors = _safe_svd(matrices, u.shape[-1], by_gram=rows.dtype != torch.float64)
+        return values, vectors * active
 
     values, m_vectors = await owned(seen.gathered)
     _, g_vectors = await owned(seen.gradient)
@@ -121,15 +122,29 @@ async def _spectrum(stack: Stack, worker: Worker, seen: StepIntermediates) -> Te
     return spectrum
 
 
-def _safe_svd(x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the singular values and the right singular vectors (as columns) of each matrix.
+def _safe_svd(x: Tensor, rank: int, by_gram: bool) -> tuple[Tensor, Tensor]:
+    """Return the singular values and the first ``rank`` right singular vectors (as columns) of each float64 matrix.
 
     A non-finite matrix gets NaN singular values instead of raising, so that the run's loss check reports the
     divergence.
+
+    Args:
+        by_gram: Decompose the smaller Gram matrix, which is several times as fast. Its errors of up to 1e-8 of the
+            largest singular value are below the rounding error of matrices that were computed in float32.
     """
     finite = torch.isfinite(x).all(dim=-1).all(dim=-1)[..., None]
-    _, values, vt = torch.linalg.svd(torch.where(finite.unsqueeze(-1), x, 0.0), full_matrices=False)
-    return torch.where(finite, values, torch.nan), vt.mT
+    x = torch.where(finite.unsqueeze(-1), x, 0.0)
+    if by_gram:
+        wide = x.shape[-2] < x.shape[-1]
+        squares, vectors = torch.linalg.eigh(x @ x.mT if wide else x.mT @ x)
+        values, vectors = squares.flip(-1).clamp(min=0).sqrt(), vectors[..., -rank:].flip(-1)
+        if wide:
+            # These are the left vectors. Unlike a division by the singular values, QR also handles zero ones.
+            vectors = torch.linalg.qr(x.mT @ vectors).Q
+    else:
+        _, values, vt = torch.linalg.svd(x, full_matrices=False)
+        vectors = vt.mT[..., :rank]
+    return torch.where(finite, values, torch.nan), vectors
 
 
 def _largest_sine(one: Tensor, other: Tensor) -> Tensor:
