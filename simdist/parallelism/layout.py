@@ -159,10 +159,18 @@ class Layout(LegacyLayout):
         gathered = await together(*(self._gather(group, local, worker) for group in unit.groups))
         return {name: x for group in gathered for name, x in group.items()}
 
+    async def regather(self, unit: UnitLayout, local: Values, worker: Worker) -> None:
+        """All-gather one FSDP unit again, only for the traffic: the caller still has its full parameters."""
+        await together(*(self._gather_flat(group, local, worker) for group in unit.groups))
+
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
-        flat = torch.cat([local[p.name].flatten(-len(p.shape)) for p in group], -1)
-        whole = await worker.mesh.shards.all_gather(flat, -1, wire=group[0].wire)
+        whole = await self._gather_flat(group, local, worker)
         return worker.ops.apply_shared(partial(self._unpack, group), whole)
+
+    async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Tensor:
+        flat = torch.cat([local[p.name].flatten(-len(p.shape)) for p in group], -1)
+        whole: Tensor = await worker.mesh.shards.all_gather(flat, -1, wire=group[0].wire)
+        return whole
 
     def _unpack(self, group: tuple[Piece, ...], whole: Tensor) -> Values:
         chunks = whole.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in group], -1)

@@ -221,8 +221,7 @@ class Replica(ReplicaEvaluation):
         for segment in self.layout.passes.backward:
             unit = segment.unit
             for needed in segment.gathers:
-                # The result equals the forward gather and is discarded; this call only records the traffic.
-                await self.layout.gather(needed, local, worker.labelled("param_gather", needed.name, "params"))
+                await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))
             if segment.runs:
                 await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
             if not (segment.completes and packed):
