@@ -374,7 +374,8 @@ def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None =
         # characters missing from the font are drawn as boxes
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
         figure.savefig(png, dpi=DPI, metadata={"Software": None, **(metadata or {})})
-        figure.set_layout_engine("none")  # reuse the layout computed for the PNG
+        # Reuse the PNG's layout. "none" would leave a placeholder engine, for which savefig draws the figure twice.
+        figure.set_layout_engine(None)
         figure.savefig(svg, metadata={"Date": None, "Creator": "simdist", **(metadata or {})})
         figure.savefig(pdf, metadata={"CreationDate": None, "Creator": "simdist", **(metadata or {})})
     return png, svg
