@@ -18,7 +18,7 @@ from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
 from simdist.parallelism.precision import Precision
 from simdist.program import MeshShape
-from simdist.program.objective import MicroBatch, Objective, RngKey
+from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
 
 #: The model to evaluate when replicas differ: their mean, each replica separately, or both.
 EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
@@ -167,7 +167,13 @@ class Job:
             accumulation_dtype=self.precision.reduce,
             around=task.around,
             differentiate=task.differentiate,
+            stacked_loss=self.stacked_loss,
         )
+
+    @cached_property
+    def stacked_loss(self) -> StackedLossFn | None:
+        """The task's own loss for stacked workers, if it has one for the compute dtype."""
+        return self.task.make_stacked_loss(self.precision.compute)
 
     @cached_property
     def told(self) -> tuple[str, ...]:

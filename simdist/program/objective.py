@@ -61,6 +61,9 @@ class MicroBatchResult(NamedTuple):
 #: Like :data:`ForwardFn`, but also runs backward. The last argument scales the loss to its share of the step's mean.
 ForwardBackwardFn: TypeAlias = Callable[[Params, Params, MicroBatch, Callable[[Tensor], Tensor]], MicroBatchResult]
 
+#: The losses ``[workers]`` of several workers, given their parameters and batches with a leading worker dimension.
+StackedLossFn: TypeAlias = Callable[[Params, "tuple[Tensor, ...]"], Tensor]
+
 
 @dataclass(frozen=True)
 class Objective:
@@ -85,6 +88,7 @@ class Objective:
         around: Returns the context manager that wraps a micro-batch's forward and backward pass.
         differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
             ``run``.
+        stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, for engines that stack workers, or None.
     """
 
     run: ForwardFn
@@ -99,6 +103,7 @@ class Objective:
     accumulation_dtype: torch.dtype | None = None
     around: Callable[[RngKey], AbstractContextManager[object]] = field(default=lambda draw: nullcontext())
     differentiate: ForwardBackwardFn | None = None
+    stacked_loss: StackedLossFn | None = None
 
     def requires_grad(self, name: str) -> bool:
         """Return whether the parameter ``name`` requires a gradient."""

@@ -18,10 +18,12 @@ from torch import Tensor
 from typing_extensions import Self
 
 from simdist.compute_types import Checkpointing
+from simdist.program.objective import StackedLossFn
 from simdist.program.random import normal
 from simdist.settings import PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.activation_memory import measure_footprint
+from simdist.workloads.byte_gpt_stacked import NORM_EPS, StackedByteGPTLoss
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
@@ -186,6 +188,14 @@ class ByteGPTTask(Task):
             x = _block(self.settings, self._tables[x.dtype], params, f"blocks.{i}.", x)
         return parts.cross_entropy(_read_out(params, x), tokens[:, 1:], self.output_dtype)
 
+    def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
+        dtype = dtype or self._dtype
+        # A subclass may change the model. Complex numbers have no bfloat16 form, and the kernels are chosen for a CPU.
+        if type(self) is not ByteGPTTask or dtype.itemsize < 4 or self._device.type != "cpu":
+            return None
+        tables = _tables(self.settings, dtype, self._device)
+        return StackedByteGPTLoss(self.settings.depth, self.settings.heads, tables, self.output_dtype)
+
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
         return _footprints(self.settings, dtype, self.output_dtype or dtype, checkpointing)
 
@@ -243,7 +253,7 @@ def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> part
 # The norm and the attention of decoder_blocks round differently or save other tensors for the backward pass. Using them
 # here would change this workload's losses and memory estimates.
 def _norm(x: Tensor, gain: Tensor) -> Tensor:
-    return x * (x.square().mean(-1, keepdim=True) + 1e-6).rsqrt() * gain
+    return x * (x.square().mean(-1, keepdim=True) + NORM_EPS).rsqrt() * gain
 
 
 def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:

@@ -23,7 +23,7 @@ from simdist.compat.signatures import accept_old_arguments, init_unit
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.errors import InputError
 from simdist.program.forward_segment import ForwardSegment
-from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey
+from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
 from simdist.settings import Settings
 
@@ -226,6 +226,16 @@ class Task(LegacyTask, ABC):
     @property
     def differentiate(self) -> ForwardBackwardFn | None:
         """A custom forward-backward function, or None to use autograd on :meth:`forward`."""
+        return None
+
+    def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
+        """Return a faster equivalent of ``torch.func.vmap`` over :meth:`loss`, or None if there is none.
+
+        Engines that stack workers use it for gradients and validation. It needs ``vectorises``.
+
+        Args:
+            dtype: The dtype of the parameters in the forward pass, or None for the run's.
+        """
         return None
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:

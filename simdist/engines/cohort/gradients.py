@@ -3,7 +3,8 @@
 * If batches can be concatenated (:attr:`Objective.joins`) and only the sum is needed, workers with identical parameters
 share one ordinary backward pass over their concatenated batches, a chunk of workers at a time.
 * Per-worker gradients take one backward pass each, as on the ``inline`` engine. If the objective is vectorizable and a
-pass is small enough for overhead to dominate, ``torch.func.vmap`` computes a chunk of workers at once.
+pass is small enough for overhead to dominate, ``torch.func.vmap`` computes a chunk of workers at once. An objective
+can replace ``vmap`` with its own :attr:`Objective.stacked_loss`, which then serves chunks of any size.
 
 Chunk sizes follow from the activation memory of one worker's forward pass, which is measured once.
 """
@@ -155,7 +156,8 @@ class WorkerGradients:
             step = self._sizes.vmap_chunk_size(kept, self._at_worker(self._params, workers[0]))
         for first in range(0, len(workers), step):
             members = workers[first : first + step]
-            yield self._single(members[0]) if len(members) == 1 else self._by_vmap(members)
+            vectorize = len(members) > 1 or self.objective.stacked_loss is not None
+            yield self._vectorized(members) if vectorize else self._single(members[0])
 
     def _single(self, worker: int) -> GradientChunk:
         params, buffers = (self._at_worker(values, worker) for values in (self._params, self._buffers))
@@ -164,19 +166,20 @@ class WorkerGradients:
         gradients = {name: x.unsqueeze(0) for name, x in result.gradients.items()}
         return GradientChunk(gradients, result.loss.unsqueeze(0))
 
-    def _by_vmap(self, workers: Sequence[int]) -> GradientChunk:
+    def _vectorized(self, workers: Sequence[int]) -> GradientChunk:
         """Run one vectorized forward pass per micro-batch, and differentiate the sum of the workers' losses.
 
         Every worker has its own slice of each autograd leaf, so the gradient of the sum holds the per-worker gradients.
         ``torch.func.grad`` would take half as long again, because it also records the graph of its backward pass.
         """
+        stacked_loss = self.objective.stacked_loss
         params: Params = {}
         dims: dict[str, int | None] = {}
         for name, x in self._params.items():
             trainable = self.objective.requires_grad(name)
             if x.shape[0] * x.shape[1] > 1:
                 value, dims[name] = torch.stack([self._at(x, worker) for worker in workers]), 0
-            elif trainable:
+            elif trainable or stacked_loss is not None:
                 value, dims[name] = x[0].expand(len(workers), *x.shape[2:]), 0
             else:
                 value, dims[name] = x[0, 0], None
@@ -184,18 +187,16 @@ class WorkerGradients:
         leaves = {name: x for name, x in params.items() if x.requires_grad}
         batches = [self.objective.batches(worker) for worker in workers]
 
-        def loss(values: tuple[Tensor, ...], data: tuple[Tensor, ...]) -> Tensor:
+        def loss(params: Params, data: tuple[Tensor, ...]) -> Tensor:
             # Vectorized passes use no random numbers, so any worker's RNG key works.
-            micro = MicroBatch(data, batches[0][0].draw)
-            value, _ = self.objective.run(dict(zip(params, values, strict=True)), {}, micro)
-            return scale_for_accumulation(value, self.objective)
+            return self.objective.run(params, {}, MicroBatch(data, batches[0][0].draw))[0]
 
-        compute_losses = torch.func.vmap(loss, in_dims=(tuple(dims.values()), 0))
+        compute_losses = stacked_loss or torch.func.vmap(loss, in_dims=(dims, 0))
         total: Params = {}
         losses = []
         for micros in zip(*batches, strict=True):
             data = tuple(torch.stack(parts) for parts in zip(*(micro.data for micro in micros), strict=True))
-            values = compute_losses(tuple(params.values()), data)
+            values = scale_for_accumulation(compute_losses(params, data), self.objective)
             losses.append(upcast_loss(values))
             gradients = torch.autograd.grad(values.sum(), list(leaves.values()), allow_unused=True)
             for name, grad in zip(leaves, gradients, strict=True):
