@@ -14,6 +14,7 @@ from simdist.codecs import codec_named
 from simdist.communication.algorithms import Ring
 from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.codec_costs import PayloadSize
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.collective_ops import pairwise_sum
 from simdist.engines.engine import LocalEngine
 from simdist.engines.event.block import CollectiveDelivery, EventBlock, ProgramSpec
@@ -344,3 +345,24 @@ def test_programs_without_steps_draw_anew_for_every_collective() -> None:
     assert not torch.equal(found["first"], found["second"])
     assert not torch.equal(found["first"][0], found["first"][1])
     assert all(torch.equal(x, found[name]) for name, x in play().items())
+
+
+def test_cached_descriptors_equal_fresh_ones() -> None:
+    wiring = WireCodecs({"factors": "int8", "params": "bf16"})
+    mesh = inline_worker(MeshShape(2, 4), 0, 0).mesh
+    requests = [
+        request
+        for axis in (mesh.replicas, mesh.shards)
+        for label in (Label(), Label(wire="params"))
+        for request in (
+            Reduce(axis, None, mean=False, label=label),
+            AllGather(axis, None, dim=-1, label=label),
+            Broadcast(axis, None, 0, label),
+            Broadcast(axis, None, 1, label),
+        )
+    ]
+    for request in requests:
+        for sent in (PayloadSize(16, 8, torch.float32), PayloadSize(32, 16, torch.float32)):
+            first = wiring.coder(request, 1).ops(sent)
+            assert first == replace(wiring.coder(request, 1), cache={}).ops(sent)
+            assert wiring.coder(request, 2).ops(sent) is first

@@ -1,0 +1,47 @@
+"""The stacked all-reduce over replicas gives the bits and descriptors of one request per worker."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from simdist.engines.block_collectives import LocalGroups
+from simdist.engines.codec_selection import WireCodecs
+from simdist.engines.cohort.replica_all_reduce import ReplicaAllReduce, find_block_replicas
+from simdist.engines.inline import inline_worker
+from simdist.engines.ipc.base import TensorSpec
+from simdist.program import MeshShape
+from simdist.program.random import normal
+
+MESH = MeshShape(5, 2)
+#: The second block holds two subtrees of the sum.
+BLOCKS = [range(2), range(2, 8), range(8, 10)]
+
+
+@pytest.mark.parametrize("stored", [(5, 2), (1, 2), (5, 1)])
+@pytest.mark.parametrize("codec", ["bf16", "bf16(accumulate=wire)", "int8(bucket=7)"])
+def test_it_matches_the_all_reduce_of_single_workers(codec, stored):
+    x = normal((*stored, 3, 4), 0, "x").float()
+    request = inline_worker(MESH, 0, 0).mesh.replicas.mean_request(None)
+    coder = WireCodecs({"factors": codec}).coder(request, 1)
+    everyone = range(MESH.workers)
+    requests = [replace(request, tensor=own) for own in x.expand(5, 2, 3, 4).flatten(0, 1)]
+    plain = LocalGroups(MESH, everyone, [everyone], 0).start_collective(requests, coder)
+    expected = torch.stack(plain.answers({})[: stored[1]]).unsqueeze(0)
+
+    replicas = find_block_replicas(MESH, BLOCKS)
+    parts = [
+        ReplicaAllReduce(request, x[own.start : own.stop] if len(x) > 1 else x, coder, replicas, me, MESH.shards)
+        for me, own in enumerate(replicas)
+    ]
+    for me, part in enumerate(parts):
+        sent = {block: other.outgoing[me] for block, other in enumerate(parts) if block != me}
+        assert part.incoming == {block: [*map(TensorSpec.of, tensors)] for block, tensors in sent.items()}
+        assert torch.equal(part.finish({block: iter(tensors) for block, tensors in sent.items()}), expected)
+        assert part.ops == plain.ops
+
+
+def test_it_needs_whole_replicas_in_every_block():
+    assert find_block_replicas(MESH, [range(8), range(8, 9), range(9, 10)]) is None
