@@ -62,7 +62,7 @@ def scenario() -> Scenario:
         ),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
-        engine=EngineSettings(name="ray"),
+        engine=EngineSettings(name="ray", block="stacked"),
         evaluation=EvaluationSettings(every=20),
         diagnostics=DiagnosticsSettings(every=10),
     )

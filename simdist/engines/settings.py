@@ -17,7 +17,8 @@ class EngineSettings(Settings):
     Attributes:
         name: The engine: ``inline`` (one coroutine per worker, in this process), ``stacked`` (all workers vectorized
             along leading tensor dimensions, in this process) or ``ray`` (Ray actors that each host a block of workers).
-        actors: Number of Ray actors. Defaults to one per core or GPU, and never exceeds the number of workers.
+        actors: Number of Ray actors. Defaults to one per core or GPU, or fewer if stacked blocks would not fit the
+            mesh. It never exceeds the number of workers.
         workers_per_actor: Workers per Ray actor, as an alternative to ``actors``. The last actor may have fewer.
         block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``.
         device: The device on which the workers' tensors are stored and computed. The driver of a Ray run needs no GPU.

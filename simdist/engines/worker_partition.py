@@ -21,3 +21,19 @@ def split_into_blocks(workers: int, actors: int | None, workers_per_actor: int |
     count = min(actors or default, workers)
     edges = [-(-workers * i // count) for i in range(count + 1)]
     return [range(a, b) for a, b in itertools.pairwise(edges)]
+
+
+def count_stackable_blocks(workers: int, shards: int, most: int) -> int:
+    """Return the largest number of blocks, up to ``most``, that each hold whole replicas or part of one.
+
+    Only such blocks can be stacked. The blocks are those of :func:`split_into_blocks`.
+
+    >>> [count_stackable_blocks(8, 4, cores) for cores in (2, 3, 4, 12)]
+    [2, 2, 4, 8]
+    """
+
+    def is_stackable(block: range) -> bool:
+        return block[0] // shards == block[-1] // shards or block.start % shards == block.stop % shards == 0
+
+    counts = range(min(most, workers), 0, -1)
+    return next(count for count in counts if all(map(is_stackable, split_into_blocks(workers, count, None, count))))

@@ -16,7 +16,7 @@ from simdist.engines.engine import DEFAULT_THREADS, Engine, LocalEngine, set_thr
 from simdist.engines.event.block import ProgramSpec
 from simdist.engines.event.engine import EventEngine, LocalEventEngine
 from simdist.engines.lockstep import PacingCallback
-from simdist.engines.worker_partition import split_into_blocks
+from simdist.engines.worker_partition import count_stackable_blocks, split_into_blocks
 from simdist.errors import InputError, trap_exit
 from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.parallelism import Compressions, Precision
@@ -257,6 +257,8 @@ def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> l
     # Counting a cluster's GPUs requires a connection, which an explicit number of actors makes unnecessary.
     address = None if engine.actors or engine.workers_per_actor else ray_address
     default = count_default_actors(engine.device, address)
+    if engine.stacked and scenario.lockstep:
+        default = count_stackable_blocks(scenario.workers, scenario.mesh.shards, default)
     return split_into_blocks(scenario.workers, engine.actors, engine.workers_per_actor, default)
 
 

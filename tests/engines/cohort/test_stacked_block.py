@@ -16,8 +16,9 @@ from simdist.engines.ipc.base import Exchange
 from simdist.engines.lockstep import LockstepBlock, StepOutcome
 from simdist.errors import InputError
 from simdist.program import MeshShape
-from simdist.runs.builders import build_job, build_program, build_task, build_wiring
+from simdist.runs.builders import assign_actor_blocks, build_job, build_program, build_task, build_wiring
 from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
 from tests.engines.threads import SECONDS, Threads
 
 OPTIMIZERS = {
@@ -103,3 +104,14 @@ def test_a_block_must_be_a_rectangle() -> None:
     assert block_submesh(MeshShape(4, 2), range(2, 6)) == MeshShape(2, 2)
     with pytest.raises(InputError, match="whole replicas"):
         block_submesh(MeshShape(2, 4), range(2, 6))
+
+
+@pytest.mark.parametrize(("cores", "actors"), [(1, 1), (2, 2), (3, 2), (4, 4), (12, 8)])
+def test_the_default_number_of_actors_gives_rectangles(
+    cores: int, actors: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("simdist.ray.placement.count_default_actors", lambda *_: cores)
+    chosen = override(scenario("adamw", (2, 4), "fp64"), {"engine.name": "ray", "engine.block": "stacked"})
+    blocks = assign_actor_blocks(chosen)
+    assert len(blocks) == actors
+    assert sum(block_submesh(chosen.mesh.shape, block).workers for block in blocks) == 8
