@@ -54,7 +54,7 @@ async def record_low_rank_diagnostics(
     # Broadcast the worker dimensions: every term has those of M = G + R, except possibly the gradient.
     terms = (buffer, seen.gradient, seen.gathered - seen.captured, seen.gathered, before @ seen.u)
     sums = [term.double().square().sum(dim=(-2, -1)) for term in terms]
-    squares = torch.stack(torch.broadcast_tensors(*sums), dim=-1)  # type: ignore[no-untyped-call]  # not annotated
+    squares = torch.stack(torch.broadcast_tensors(*sums), dim=-1)
     squares = await mesh.replicas.mean(await mesh.shards.sum(squares))
     w, vbar = seen.w.double(), seen.vbar.double()
     gram = await mesh.replicas.mean(await mesh.shards.sum(vbar.mT @ vbar))
