@@ -77,3 +77,30 @@ def test_workers_hold_one_gradient_and_one_gathered_model_at_a_time(mesh, monkey
     assert len(gathered) == 4
     if scenario.mesh.shards > 1:
         assert all(x is gathered[0][name] for params in gathered for name, x in params.items())
+
+
+def test_the_shards_of_a_replica_factorize_each_gram_matrix_once(monkeypatch):
+    from simdist.engines.inline import InlineOps
+    from simdist.optimizers.low_rank import sharded_qr
+
+    workload = {"name": "teacher", "rows": 9, "columns": 8, "matrices": 3}
+    optimizer = {"name": "orth_dion", "lr": 0.02, "rank": 2}
+    scenario = Scenario(workload=workload, optimizer=optimizer, mesh={"replicas": 2, "shards": 3})
+    factorize_gram, calls = sharded_qr.factorize_gram, []
+
+    def spy(gram, **options):
+        calls.append(gram)
+        return factorize_gram(gram, **options)
+
+    def train():
+        calls.clear()
+        with build_engine(scenario, build_job(scenario, build_task(scenario))) as engine:
+            list(engine.steps(1, 1))
+            return len(calls), engine.parameters()
+
+    monkeypatch.setattr(sharded_qr, "factorize_gram", spy)
+    shared_calls, shared = train()
+    monkeypatch.setattr(InlineOps, "apply_shared", lambda self, function, x: function(x))
+    separate_calls, separate = train()
+    assert (shared_calls, separate_calls) == (4, 12)  # two passes for each replica or worker
+    torch.testing.assert_close(shared, separate, rtol=0, atol=0)

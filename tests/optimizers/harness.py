@@ -72,6 +72,9 @@ class _Ops:
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Tensor:
         return function(*operands)
 
+    def apply_shared(self, function: Callable[[Tensor], Any], x: Tensor) -> Any:
+        return function(x)
+
 
 Program = Callable[[Worker], Coroutine[Any, Any, Any]]
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Literal, NamedTuple
 
 import torch
@@ -85,7 +86,10 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
     gram, noise = await _reduce_gram(w.double(), w, layout, "gram"), layout.noise_floor(w)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
-    first = factorize_gram(gram, layout.m, noise, blocks)
+    # The shards of one process receive the same Gram matrix, so they share its factorization.
+    share = layout.worker.ops.apply_shared
+    factorize = partial(factorize_gram, length=layout.m, noise=noise, blocks=blocks)
+    first = share(factorize, gram)
     if passes == "auto" and decide(first.dependent.any(), planned=False):
         return await _gather_and_factorize(w, squares, layout, blocks)
     second_pass = (
@@ -102,7 +106,7 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
         part = "gram" if passes == 2 else "gram again"
         # W's noise floor, rescaled to the columns of the first pass's Q.
         floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
-        second = factorize_gram(await _reduce_gram(q, w, layout, part), layout.m, noise, blocks, floor)
+        second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part))
         q, upper, keep = second.solve(q), second.upper @ upper, keep & second.keep
     return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, layout, blocks), squares)
 
