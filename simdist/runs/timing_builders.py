@@ -10,6 +10,7 @@ from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
+from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 
 
@@ -18,11 +19,14 @@ def build_collectives(timed: HasTimingConfig) -> Collectives:
     return collectives_named(timed.network.collectives)
 
 
-def build_step_simulator(timed: HasTimingConfig, compute: ComputeModel | None = None) -> StepSimulator:
+def build_step_simulator(
+    timed: HasTimingConfig, compute: ComputeModel | None = None, shared: SharedResults | None = None
+) -> StepSimulator:
     """Return the step-time model for the given network, compute and overlap settings.
 
     Args:
         compute: the result of :func:`build_compute`, if it has already been built.
+        shared: results from settings with the same :func:`describe_routing`.
 
     Raises:
         InputError: if the network has no host for some worker, or is disconnected.
@@ -34,13 +38,30 @@ def build_step_simulator(timed: HasTimingConfig, compute: ComputeModel | None = 
         build_collectives(timed),
         compute or build_compute(timed),
         timed.overlap,
+        shared=shared,
     )
 
 
-def build_link_traffic(timed: HasTimingConfig, network: Network, key: str = "bandwidth") -> LinkTraffic:
+def describe_routing(timed: HasTimingConfig) -> object:
+    """Return a value that is equal for settings that can use the same :class:`SharedResults`.
+
+    Such settings differ at most in their compute model and in the rates of their links. The graph is compared because a
+    topology may derive its links or latencies from ``network.bandwidth``.
+    """
+    topology = timed.network
+    count = topology.hosts_needed(timed.workers)
+    graph = topology.graph(count)
+    edges = [(source, target, {**data, "bandwidth": None}) for source, target, data in graph.edges(data=True)]
+    layout = list(graph), edges, topology.hosts(count), topology.clusters(count), topology.servers(count)
+    return timed.mesh.shape, timed.overlap, topology.model_copy(update={"bandwidth": 1.0}), layout
+
+
+def build_link_traffic(
+    timed: HasTimingConfig, network: Network, key: str = "bandwidth", shared: SharedResults | None = None
+) -> LinkTraffic:
     """Return a byte counter for the links whose rate is set by ``network.<key>`` (default ``network.bandwidth``)."""
     mesh = timed.mesh.shape
-    return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key)
+    return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key, shared)
 
 
 def build_compute(timed: HasTimingConfig) -> ComputeModel:

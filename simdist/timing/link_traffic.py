@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import cached_property
 
 import numpy as np
 
@@ -13,6 +14,7 @@ from simdist.network.bottleneck_links import LinkCut, find_links
 from simdist.network.network import Index, Network
 from simdist.network.topology import Topology
 from simdist.timing.event.types import MeshGroups
+from simdist.timing.shared_results import SharedResults
 
 
 class LinkTraffic:
@@ -24,26 +26,37 @@ class LinkTraffic:
         topology: the settings that ``network`` was built from.
         mesh: number of replicas and of shards.
         key: name of that setting; the default, ``bandwidth``, selects the links that reports call the slow links.
+        shared: results from networks that differ from this one only in their link capacities.
     """
 
-    def __init__(self, topology: Topology, network: Network, mesh: tuple[int, int], key: str = "bandwidth") -> None:
-        links = find_links(topology, network, key)
-        self._cut = LinkCut(network, links) if links else None
+    def __init__(
+        self,
+        topology: Topology,
+        network: Network,
+        mesh: tuple[int, int],
+        key: str = "bandwidth",
+        shared: SharedResults | None = None,
+    ) -> None:
+        self._network, self._links = network, find_links(topology, network, key)
         self._groups = MeshGroups(mesh)
         self._senders: dict[bytes, Index] = {}
         # The values keep the entries alive, so that their keys stay valid.
-        self._counts: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
+        self._counts = (shared or SharedResults()).link_bytes.setdefault(self._links, {})
+
+    @cached_property
+    def _cut(self) -> LinkCut:
+        return LinkCut(self._network, self._links)
 
     @property
     def has_links(self) -> bool:
         """Whether the chosen bandwidth setting determines the rate of any link."""
-        return self._cut is not None
+        return bool(self._links)
 
     def count(self, entry: LedgerEntry) -> int:
         """Return the bytes of one logged collective or message that cross the links of the chosen setting."""
         key = entry.routing_key
         if key not in self._counts:
-            self._counts[key] = entry, 0 if self._cut is None else self._count_entry(self._cut, entry)
+            self._counts[key] = entry, self._count_entry(self._cut, entry) if self._links else 0
         return self._counts[key][1]
 
     def count_per_step(self, transfers: Iterable[tuple[LedgerEntry, int]], steps: int) -> float | None:

@@ -14,7 +14,7 @@ from simdist.timing.graph.background import InFlight
 from simdist.timing.step_time import StepSimulator, StepTiming
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class StepTimes:
     """Simulated times of one step, in seconds.
 
@@ -62,6 +62,8 @@ class LockstepClock:
         self._lag: tuple[float, ...] | None = None
         self._in_flight: tuple[InFlight, ...] = ()
         self._number = 0
+        #: The last step and its timing, if repeating that step would give the same timing.
+        self._steady: tuple[StepOps, StepTiming] | None = None
         self._exposure = ExposedTimeTracker()
 
     @property
@@ -74,11 +76,19 @@ class LockstepClock:
     def change_mesh(self, pricer: StepSimulator) -> None:
         """Time the following steps with ``pricer``, whose workers start together with no transfer in flight."""
         self._pricer, self._start, self._lag, self._in_flight = pricer, self._now, None, ()
+        self._steady = None
 
     def advance(self, ops: StepOps) -> StepTimes:
         """Simulate the next step and advance the clock to its end."""
         self._number += 1
-        timing = self._pricer.simulate(ops, self._lag, self._number, self._start, self._in_flight)
+        if self._steady is not None and self._steady[0] is ops:
+            timing = self._steady[1]
+        else:
+            timing = self._pricer.simulate(ops, self._lag, self._number, self._start, self._in_flight)
+            repeats = (
+                self._pricer.is_stationary and timing.lag_after == self._lag and timing.in_flight == self._in_flight
+            )
+            self._steady = (ops, timing) if repeats else None
         start, before = self._start, self._now
         self._now = start + timing.duration
         self._start = start + timing.advance

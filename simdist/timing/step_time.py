@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TypeAlias
@@ -29,9 +30,11 @@ from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
-from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
+from simdist.timing.graph.task_durations import TimedGraph, time_tasks
 from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.uniform_closed_form import WorkersDifferError, evaluate_uniform, is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
+from simdist.timing.shared_results import SharedResults
 
 Interval: TypeAlias = "tuple[float, float]"
 
@@ -53,7 +56,7 @@ class StepTiming:
         compute_seconds: compute time, averaged over workers, excluding the kernels of collectives.
         hidden_comm_seconds: compute time that overlapped with the worker's communication, averaged over workers.
         graph: the step's task graph.
-        begin, end: start and end time of each task on each worker; shape [tasks, workers].
+        begin, end: start and end time of each task on each worker; shape [tasks, workers], possibly read-only.
         in_flight: the non-blocking collectives that outlast the step. Their end times here ignore later traffic.
     """
 
@@ -99,6 +102,7 @@ class StepSimulator:
         overlap: policy for overlapping communication with computation.
         exact: always simulate every message event by event, without the faster closed-form and symmetry shortcuts,
             which give the same times.
+        shared: results from simulators whose networks differ from this one only in their link capacities.
     """
 
     #: Maximum total number of elements in the cached step timings.
@@ -113,6 +117,7 @@ class StepSimulator:
         overlap: Overlap | None = None,
         *,
         exact: bool = False,
+        shared: SharedResults | None = None,
     ) -> None:
         assert network.workers == mesh[0] * mesh[1] == compute.workers
         self.network = network
@@ -120,12 +125,18 @@ class StepSimulator:
         self._overlap = overlap or NoOverlap()
         self._exact = exact
         self.planner = AlgorithmSelector(network, mesh, collectives)
-        self._times = CollectiveTimer(network, self.planner)
+        self._times = CollectiveTimer(network, self.planner, shared)
+        self._graphs = (shared or SharedResults()).graphs
         self._contention = ContentionModel(network, self.planner, compute)
         self._prepared: dict[StepOps, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
         self._timings: dict[tuple[object, ...], StepTiming] = {}
         self._cached_elements = 0
+
+    @property
+    def is_stationary(self) -> bool:
+        """Whether a step's timing is independent of its number and of the time at which it starts."""
+        return self._compute.stragglers is None and not self.network.varies
 
     def plans(self, step: StepOps) -> tuple[tuple[Plan, ...], ...]:
         """Return, for every collective of a step in order, the algorithm that each process group uses."""
@@ -174,13 +185,17 @@ class StepSimulator:
     def _look_up(self, step: StepOps) -> _PreparedStep:
         # Hashing a step is expensive, and consecutive steps are usually the same object.
         if self._last is None or self._last[0] is not step:
-            if step not in self._prepared:
-                self._prepared[step] = self._prepare(step)
-            self._last = step, self._prepared[step]
+            prepared = self._prepared.get(step)
+            if prepared is None:
+                prepared = self._prepared[step] = self._prepare(step)
+            self._last = step, prepared
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        costs = build_timed_graph(step, self._overlap, self._compute, self._contention)
+        graph = self._graphs.get(step)
+        if graph is None:
+            graph = self._graphs[step] = self._overlap.graph(step)
+        costs = time_tasks(step, graph, self._compute, self._contention)
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in costs.graph.tasks:
             if (op := task.collective) is not None:
@@ -222,6 +237,9 @@ class StepSimulator:
         return self._evaluate_closed_form(graph, seconds, lag, clock) or self._replay(graph, seconds, lag, clock)
 
     def _evaluate_closed_form(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
+        if not self.network.varies:
+            with suppress(WorkersDifferError):
+                return evaluate_uniform(graph, self._times, seconds, lag)
         return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
@@ -240,25 +258,28 @@ def _summarize(
 ) -> StepTiming:
     """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
     waves: list[list[Interval]] = [[(math.inf, -math.inf)] * len(ops) for ops in graph.step]
+    begin_times, end_times, finish = times.begin, times.end, times.finish
+    if all(map(is_uniform, (begin_times, end_times, earlier_begin, earlier_end))):  # one worker represents all
+        begin_times, end_times = begin_times[:, :1], end_times[:, :1]
+        earlier_begin, earlier_end = earlier_begin[:, :1], earlier_end[:, :1]
     if graph.tasks:
-        starts, ends = times.begin.min(axis=1).tolist(), times.end.max(axis=1).tolist()
+        starts, ends = begin_times.min(axis=1).tolist(), end_times.max(axis=1).tolist()
         for task, start, end in zip(graph.tasks, starts, ends, strict=True):
             for wave, item in task.places:
                 before = waves[wave][item]
                 waves[wave][item] = (min(before[0], start), max(before[1], end))
-    finish = times.finish
     duration, advance = float(finish.max()), float(finish.min())
     computes = np.array([task.computes for task in graph.tasks], dtype=bool)
     communicates = np.array(
         [task.collective is not None and not task.is_diagnostic for task in graph.tasks], dtype=bool
     )
-    busy = _busy_seconds(times.begin[computes], times.end[computes])
+    busy = _busy_seconds(begin_times[computes], end_times[computes])
     communicating, either = (
-        _busy_seconds(np.vstack([earlier_begin, times.begin[rows]]), np.vstack([earlier_end, times.end[rows]]))
+        _busy_seconds(np.vstack([earlier_begin, begin_times[rows]]), np.vstack([earlier_end, end_times[rows]]))
         for rows in (communicates, computes | communicates)
     )
     # A device runs one task at a time, so the time of collective kernels can simply be subtracted.
-    busy = busy - kernels
+    busy = np.broadcast_to(busy - kernels, finish.shape)
     hidden = busy + communicating - either
     return StepTiming(
         duration=duration,
@@ -278,6 +299,8 @@ def _busy_seconds(begin: Floats, end: Floats) -> Floats:
     """Return the length of the union of intervals for each worker; input shapes are [intervals, workers]."""
     if not len(begin):
         return np.zeros(begin.shape[1])
+    if begin.shape[1] == 1:
+        return _union_length(begin, end)
     # Most workers usually have the same intervals as worker 0.
     differing = np.flatnonzero(((begin != begin[:, :1]) | (end != end[:, :1])).any(axis=0))
     seconds = np.full(begin.shape[1], _union_length(begin[:, :1], end[:, :1])[0])

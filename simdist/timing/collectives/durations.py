@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TypeAlias
 
 import numpy as np
@@ -16,6 +18,7 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.segments import iter_segments
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress, run_phases, simulate_round
+from simdist.timing.shared_results import SharedResults
 
 _LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
@@ -37,10 +40,17 @@ class GroupDurations:
     links: tuple[Index, ...]
     all_links: Index
 
+    @cached_property
+    def common_seconds(self) -> float | None:
+        """The duration if it is exactly the same in all groups; otherwise None."""
+        return float(self.seconds[0]) if (self.seconds == self.seconds[0]).all() else None
+
     @classmethod
-    def from_link_mask(cls, seconds: Floats, used: _LinkMask) -> GroupDurations:
-        """Build an instance from durations (shape [groups]) and a link-usage mask (shape [groups, links])."""
-        return cls(seconds, _are_disjoint(used), tuple(map(np.flatnonzero, used)), np.flatnonzero(used.any(axis=0)))
+    def from_links(cls, seconds: Floats, links: Iterable[Index]) -> GroupDurations:
+        """Build an instance from each group's duration and the sorted indices of the links that it uses."""
+        links = tuple(links)
+        users = np.bincount(np.concatenate(links))
+        return cls(seconds, bool((users <= 1).all()), links, np.flatnonzero(users))
 
 
 class CollectiveTimer:
@@ -51,11 +61,13 @@ class CollectiveTimer:
 
     Args:
         network: routes and links between the workers.
+        shared: results from networks that differ from this one only in their link capacities.
     """
 
     _MAX_CACHED = 16384
 
-    def __init__(self, network: Network, planner: AlgorithmSelector) -> None:
+    def __init__(self, network: Network, planner: AlgorithmSelector, shared: SharedResults | None = None) -> None:
+        self._shared = shared
         self._network = network
         self.planner = planner
         self._times: dict[tuple[str, str, int, int], GroupDurations | None] = {}
@@ -77,37 +89,56 @@ class CollectiveTimer:
         """
         if self._network.varies:
             return self._on_varying_links(axis, op, payload_bytes, root, starts, clock)
+        return self.compute_constant_durations(axis, op, payload_bytes, root)
+
+    def compute_constant_durations(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:
+        """Return the result of :meth:`compute_durations` for a network whose link capacities are constant."""
         key = (axis, op, payload_bytes, root)
         if key not in self._times:
             if len(self._times) >= self._MAX_CACHED:
                 del self._times[next(iter(self._times))]
-            self._times[key] = self._on_constant_links(axis, op, payload_bytes, root)
+            self._times[key] = self._reuse_or_compute(key)
         return self._times[key]
+
+    def _reuse_or_compute(self, key: tuple[str, str, int, int]) -> GroupDurations | None:
+        """Return the durations from an earlier network if the collective's links are unchanged, or compute them."""
+        if self._shared is None:
+            return self._on_constant_links(*key)
+        plans, capacities = self.planner.select_plans(*key), self._network.capacities
+        known = self._shared.durations.get(key)
+        if known is not None and capacities[known[0].all_links].tobytes() == known[2] and plans == known[1]:
+            return known[0]
+        durations = self._on_constant_links(*key)
+        if durations is not None:
+            self._shared.durations[key] = durations, plans, capacities[durations.all_links].tobytes()
+        return durations
 
     def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:
         groups = self.planner.groups.index[axis]
         plans = self.planner.select_plans(axis, op, payload_bytes, root)
-        used = np.zeros((len(groups), len(self._network.links)), dtype=bool)
+        links: dict[int, Index] = {}
         seconds = np.zeros(len(groups))
         together = True
         for plan in dict.fromkeys(plans):
-            selected = np.array([chosen == plan for chosen in plans])
+            selected = [number for number, chosen in enumerate(plans) if chosen is plan or chosen == plan]
             stream = plan.stream(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else None
             if stream is not None:
                 loads = self.planner.load_cache.get_loads(groups[selected], stream.edges)
-                seconds[selected], used[selected] = loads.concurrent_seconds(stream), loads.used
+                seconds[selected] = loads.concurrent_seconds(stream)
+                links.update(zip(selected, loads.links, strict=True))
                 together = together and bool(np.ptp(loads.together) <= TIME_RTOL * loads.together.max())
                 continue
-            course = CollectiveProgress(int(selected.sum()), plan.in_flight(op), asks=plan.asks(op))
-            seen, marked = set[int](), used[selected]
+            course = CollectiveProgress(len(selected), plan.in_flight(op), asks=plan.asks(op))
+            seen, marked = set[int](), np.zeros((len(selected), self.num_links), dtype=bool)
             phases = plan.phases(op, payload_bytes, groups.shape[1], root) if groups.shape[1] > 1 else ()
             for lanes in run_phases(phases, self.planner.route_cache, groups[selected], course):
                 if id(lanes) not in seen:  # the same route set recurs across rounds
                     seen.add(id(lanes))
                     lanes.mark_used_links(marked)
-            seconds[selected], used[selected] = course.end_times, marked
+            seconds[selected] = course.end_times
+            links.update(zip(selected, map(np.flatnonzero, marked), strict=True))
             together = together and course.in_sync
-        times = GroupDurations.from_link_mask(seconds, used)
+        times = GroupDurations.from_links(seconds, (links[number] for number in range(len(groups))))
         return times if times.disjoint or (together and len(set(plans)) == 1) else None
 
     def _on_varying_links(
@@ -139,7 +170,7 @@ class CollectiveTimer:
                 now = clock + float(starts[number]) + float(start[0])
                 course.add_segment(simulate_round(self._network, (group,), part, now))
             seconds[number] = course.end_times[0]
-        return GroupDurations.from_link_mask(seconds, used)
+        return GroupDurations.from_links(seconds, map(np.flatnonzero, used))
 
 
 def _are_disjoint(used: _LinkMask) -> bool:

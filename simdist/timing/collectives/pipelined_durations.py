@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import repeat
+from itertools import chain, repeat
 
 import numpy as np
 import numpy.typing as npt
@@ -39,41 +39,48 @@ class StreamLoads:
         alone: seconds for all of a group's connections to send one byte each, if no other group is active; shape
             [groups].
         together: the same if all groups are active; shape [groups].
-        used: mask of the links that each group uses; shape [groups, links].
+        links: sorted indices of the links that each group uses.
     """
 
     def __init__(self, network: Network, groups: Index, edges: Edges) -> None:
-        pairs, which, times = np.unique(
-            np.stack([edges.source, edges.target]), axis=1, return_inverse=True, return_counts=True
+        members, links = groups.shape[1], len(network.links)
+        pairs, self._pair_of_edge, times = np.unique(
+            edges.source * members + edges.target, return_inverse=True, return_counts=True
         )
-        crossings = np.zeros((len(groups), len(network.links)))
-        latency, pace, ahead = np.zeros((3, len(groups), pairs.shape[1]))
-        for group, members in enumerate(groups.tolist()):
-            for pair, (source, target, count) in enumerate(zip(*pairs.tolist(), times.tolist(), strict=True)):
-                route = network.route(members[source], members[target])
-                latency[group, pair] = route.latency
-                pace[group, pair], ahead[group, pair] = route.window
-                for link in route.links:
-                    crossings[group, link] += count
-        self.used = crossings > 0
-        seconds = 8 / network.capacities
-        self.alone: Floats = (crossings * seconds).max(axis=1, initial=0.0)
-        self._near: Floats = (crossings * np.where(network.long_distance_mask, 0.0, seconds)).max(axis=1, initial=0.0)
-        load = crossings.sum(axis=0) * seconds
-        self.together: Floats = np.where(self.used, load, 0.0).max(axis=1, initial=0.0)
-        self._latency, self._pace, self._ahead = latency, pace, ahead
-        self._pair_of_edge = which.reshape(-1)
+        senders, receivers = (groups[:, ranks].ravel().tolist() for ranks in divmod(pairs, members))
+        routes = list(map(network.route, senders, receivers))
+        shape = len(groups), len(pairs)
+        self._latency = np.array([route.latency for route in routes]).reshape(shape)
+        windows = np.fromiter(chain.from_iterable(route.window for route in routes), dtype=np.float64)
+        self._pace, self._ahead = windows[0::2].reshape(shape), windows[1::2].reshape(shape)
+        # Count only the (group, link) pairs that occur; a full table would grow with the square of the workers.
+        route_of_hop = np.repeat(np.arange(len(routes)), [len(route.links) for route in routes])
+        hop_group, hop_pair = np.unravel_index(route_of_hop, shape)
+        hop_link = np.fromiter(chain.from_iterable(route.links for route in routes), dtype=np.intp)
+        keys, key_of_hop = np.unique(hop_group * links + hop_link, return_inverse=True)
+        group, link = divmod(keys, links)
+        crossings = np.bincount(key_of_hop, times[hop_pair], len(keys))
+        seconds = 8 / network.capacities[link]
+
+        def slowest(values: Floats) -> Floats:
+            by_group = np.zeros(len(groups))
+            np.maximum.at(by_group, group, values)
+            return by_group
+
+        self.links: list[Index] = np.split(link, np.searchsorted(group, np.arange(1, len(groups))))
+        self.alone = slowest(crossings * seconds)
+        self._near = slowest(crossings * np.where(network.long_distance_mask[link], 0.0, seconds))
+        self.together = slowest(seconds * np.bincount(link, crossings)[link])
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
         """One representative of each set of process groups with equal loads and latencies, and each group's set."""
-        _, first, kind = np.unique(
-            np.column_stack([self.alone, self._near, self._latency, self._ahead]),
-            axis=0,
-            return_index=True,
-            return_inverse=True,
+        rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
+        firsts: dict[bytes, int] = {}
+        first, kind = np.unique(
+            [firsts.setdefault(row.tobytes(), group) for group, row in enumerate(rows)], return_inverse=True
         )
-        return first, kind.reshape(-1)
+        return first, kind
 
     def concurrent_seconds(self, stream: Stream) -> Floats:
         """Return the collective's seconds in each process group if all groups start together; shape [groups]."""

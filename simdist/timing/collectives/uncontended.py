@@ -95,7 +95,7 @@ class CollectiveProgress:
         self._acknowledgments.append(self.end_times)
 
     def _update_spread(self, parts: Sequence[SegmentTimes]) -> None:
-        for times in (times for spans in parts for times in spans[:3]):
+        for times in (np.array(spans[:3]) for spans in parts):
             most, least = times.max(axis=-1, initial=0.0), times.min(axis=-1, initial=np.inf)
             spread = np.divide(most - least, most, out=np.zeros_like(most), where=most > 0)
             self.max_spread = max(self.max_spread, float(spread.max(initial=0.0)))

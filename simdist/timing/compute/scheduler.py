@@ -8,8 +8,10 @@ finishes at the same time as in this model, but the earlier task finishes somewh
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
+from operator import itemgetter
 
 import numpy as np
 
@@ -54,6 +56,39 @@ class VectorizedScheduler:
             waits = (remaining > TIME_RTOL * (at + gap)) | np.isnan(begin)
             at = np.where(waits, np.maximum(at + gap, free), at + gap)
         return np.where(np.isnan(begin), at, begin), at + remaining
+
+
+class ScalarScheduler:
+    """:class:`VectorizedScheduler` for a single worker, with bitwise the same results."""
+
+    def __init__(self) -> None:
+        #: The (start, end) of each scheduled task, in the order added, and the latest end up to each of them.
+        self._spans: list[tuple[float, float]] = []
+        self._latest: list[float] = []
+
+    def add(self, ready: float, seconds: float) -> tuple[float, float]:
+        """Schedule a task that is ready at ``ready`` and return its start and end times."""
+        begin, end = ready, ready + seconds
+        if seconds:
+            last = self._latest[-1] if self._latest else end
+            if self._latest and last > ready:
+                begin, end = self._fill_gaps(ready, seconds)
+            self._spans.append((begin, end))
+            self._latest.append(max(last, end))
+        return begin, end
+
+    def _fill_gaps(self, ready: float, seconds: float) -> tuple[float, float]:
+        spans = [span for span in self._spans[bisect_right(self._latest, ready) :] if span[1] > ready]
+        at, remaining, begin = ready, seconds, None
+        for busy, free in sorted(spans, key=itemgetter(0)):
+            idle = busy - at
+            if begin is None and idle > TIME_RTOL * busy:
+                begin = at
+            gap = min(max(idle, 0.0), remaining)
+            remaining -= gap
+            waits = remaining > TIME_RTOL * (at + gap) or begin is None
+            at = max(at + gap, free) if waits else at + gap
+        return at if begin is None else begin, at + remaining
 
 
 class DeviceScheduler:

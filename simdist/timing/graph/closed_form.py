@@ -7,7 +7,11 @@ result, and the graph needs an event simulation of each transfer (:mod:`simdist.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import pairwise
+from operator import itemgetter
+from typing import TypeAlias
 
 import numpy as np
 
@@ -18,6 +22,9 @@ from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.scheduler import VectorizedScheduler
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.graph.tasks import GraphTask, StepGraph
+
+#: The start and end of a collective in seconds, and the indices of the links that it uses.
+LinkUse: TypeAlias = "tuple[float, float, Index]"
 
 
 @dataclass(frozen=True)
@@ -54,7 +61,7 @@ class ClosedFormEvaluator:
         self._lag = lag
         self._clock = clock
         #: (start, end, links) of each collective: one entry per group, or one entry for all groups together.
-        self._uses: list[tuple[float, float, Index]] = []
+        self._uses: list[LinkUse] = []
         self._links = times.num_links
 
     def run(self) -> TaskTimes | None:
@@ -78,7 +85,7 @@ class ClosedFormEvaluator:
                 return None
             free[task.stream] = end[number]
             np.maximum(finish, end[number], out=finish)
-        return TaskTimes(begin, end, finish) if self._is_uncontended() else None
+        return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._links) else None
 
     def _time_collective(self, task: GraphTask, ready: Floats, begin: Floats, end: Floats) -> bool:
         """Write a collective's per-worker times into ``begin`` and ``end``; False means it needs event simulation."""
@@ -112,11 +119,15 @@ class ClosedFormEvaluator:
         elif ends.max() > starts.min():
             self._uses.append((float(starts.min()), float(ends.max()), found.all_links))
 
-    def _is_uncontended(self) -> bool:
-        """Return whether no link is used by two collectives at the same time."""
-        last = np.zeros(self._links)
-        for start, end, links in sorted(self._uses, key=lambda use: use[:2]):
-            if (last[links] - start > TIME_RTOL * start).any():
-                return False
-            last[links] = end
+
+def is_uncontended(uses: Iterable[LinkUse], num_links: int) -> bool:
+    """Return whether no link is used by two collectives at the same time."""
+    ordered = sorted(uses, key=itemgetter(0, 1))
+    if all(earlier[1] <= later[0] for earlier, later in pairwise(ordered)):
         return True
+    last = np.zeros(num_links)
+    for start, end, links in ordered:
+        if (last[links] - start > TIME_RTOL * start).any():
+            return False
+        last[links] = end
+    return True

@@ -54,7 +54,7 @@ def simulate_sections(
         lag: time at which each worker starts the step; shape [workers].
         run: simulates one section, given its graph, task durations and each worker's start time.
     """
-    begin, end, finish = np.zeros_like(seconds), np.zeros_like(seconds), lag
+    begin, end, finish = np.zeros(seconds.shape), np.zeros(seconds.shape), lag
     for number, (tasks, graph) in enumerate(parts):
         if number and finish.max() - finish.min() > TIME_RTOL * finish.max():
             return None

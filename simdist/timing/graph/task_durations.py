@@ -36,8 +36,10 @@ class TimedGraph:
     kernels: Mapping[int, float]
 
     def scale_durations(self, slowness: Sequence[float]) -> Floats:
-        """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers]."""
-        return self.seconds[:, None] * np.where(self.computes[:, None], np.array(slowness), 1.0)
+        """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers], read-only."""
+        factors = np.array(slowness[:1] if min(slowness) == max(slowness) else slowness)
+        seconds = self.seconds[:, None] * np.where(self.computes[:, None], factors, 1.0)
+        return np.broadcast_to(seconds, (len(seconds), len(slowness)))
 
 
 def build_timed_graph(
@@ -48,7 +50,12 @@ def build_timed_graph(
     Raises:
         InputError: if the measured compute times name an FSDP unit that is not in the step.
     """
-    graph, kernels = overlap.graph(step), dict[int, float]()
+    return time_tasks(step, overlap.graph(step), compute, contention)
+
+
+def time_tasks(step: StepOps, graph: StepGraph, compute: ComputeModel, contention: ContentionModel) -> TimedGraph:
+    """Return the result of :func:`build_timed_graph`, given the graph that the overlap policy built for ``step``."""
+    kernels: dict[int, float] = {}
     if compute.contention:
         graph, kernels = add_kernel_tasks(graph, contention.kernel_seconds)
     op_seconds = compute.step_seconds(step)

@@ -67,7 +67,7 @@ class GraphTask:
         """Total payload of the task's collectives, in bytes."""
         return sum(op.payload_bytes for op in self.ops if isinstance(op, CollectiveOp))
 
-    @property
+    @cached_property
     def computes(self) -> bool:
         return isinstance(self.ops[0], ComputeOp)
 

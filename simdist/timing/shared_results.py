@@ -1,0 +1,31 @@
+"""Intermediate results that stay valid when only the link capacities of a network change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from simdist.communication.algorithms import Plan
+    from simdist.communication.descriptors import StepOps
+    from simdist.communication.ledger import LedgerEntry
+    from simdist.timing.collectives.durations import GroupDurations
+    from simdist.timing.graph.tasks import StepGraph
+
+
+@dataclass(frozen=True)
+class SharedResults:
+    """Caches for simulations with the same mesh, overlap policy, links, routes and latencies.
+
+    Attributes:
+        graphs: the task graph of each step.
+        durations: by (axis, op, payload bytes, root), a collective's latest durations, with the algorithms and the
+            capacities of the used links for which they hold.
+        link_bytes: by set of links and then by routing key, a transfer and the bytes that it sends over these links.
+    """
+
+    graphs: dict[StepOps, StepGraph] = field(default_factory=dict)
+    durations: dict[tuple[str, str, int, int], tuple[GroupDurations, tuple[Plan, ...], bytes]] = field(
+        default_factory=dict
+    )
+    link_bytes: dict[frozenset[int], dict[tuple[object, ...], tuple[LedgerEntry, int]]] = field(default_factory=dict)

@@ -1,0 +1,121 @@
+"""Shortcuts for identical workers, steps and links give bitwise the same times as the plain evaluation."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
+from simdist.network import Star
+from simdist.runs.timing_builders import build_step_simulator, describe_routing
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+from simdist.timing import step_time
+from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.compute.scheduler import ScalarScheduler, VectorizedScheduler
+from simdist.timing.graph.closed_form import ClosedFormEvaluator
+from simdist.timing.graph.uniform_closed_form import WorkersDifferError
+from simdist.timing.lockstep_clock import LockstepClock
+from simdist.timing.shared_results import SharedResults
+from simdist.timing.step_time import StepSimulator, StepTiming
+
+UNITS = ("blocks.0", "blocks.1", "blocks.2")
+STEP: StepOps = tuple(
+    (op,)
+    for purpose, units in (("forward", UNITS), ("backward", UNITS[::-1]))
+    for unit in units
+    for op in (
+        CollectiveOp("all_gather", "shards", "param_gather", unit, "bf16", 400_000),
+        ComputeOp(3e9, purpose=purpose, tensor=unit),
+        CollectiveOp("reduce_scatter", "shards", "grad_reduce", unit, "fp32", 800_000),
+        CollectiveOp("all_reduce", "replicas", "grad_reduce", unit, "fp32", 200_000),
+    )[: 2 if purpose == "forward" else 4]
+)
+ISLANDS = Conditions.model_validate(
+    {"mesh": {"replicas": 2, "shards": 4}, "network": {"topology": "two-level", "island_size": 4}}
+)
+SYMMETRIC: list[dict[str, Any]] = [
+    {},
+    {"network.collectives": "nccl"},
+    {
+        "network.topology": "rail-optimised",
+        "network.server_size": 4,
+        "overlap.policy": "fsdp",
+        "compute.device": "a100",
+    },
+]
+ASYMMETRIC: list[dict[str, Any]] = [{"compute.speeds": {3: 0.5}}, {"mesh.replicas": 4, "mesh.shards": 3}]
+
+
+def describe(timing: StepTiming) -> tuple[object, ...]:
+    totals = timing.duration, timing.compute_seconds, timing.hidden_comm_seconds
+    return *totals, timing.finish, timing.waves, timing.begin.tolist(), timing.end.tolist()
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[tuple[Any, ...]]:
+    calls, method = [], getattr(owner, name)
+
+    def record(self: object, *args: Any) -> Any:
+        calls.append(args)
+        return method(self, *args)
+
+    monkeypatch.setattr(owner, name, record)
+    return calls
+
+
+@given(st.lists(st.tuples(st.integers(0, 20), st.sampled_from([0.0, 1e-20, 0.1, 0.3, 1.0, 2.5])), max_size=10))
+def test_the_scalar_scheduler_equals_the_vectorized_one(tasks: list[tuple[int, float]]) -> None:
+    scalar, vectorized = ScalarScheduler(), VectorizedScheduler(1)
+    for tenths, seconds in tasks:
+        begin, end = vectorized.add(np.array([tenths / 10]), np.array([seconds]))
+        assert scalar.add(tenths / 10, seconds) == (begin[0], end[0])
+
+
+@pytest.mark.parametrize("changes", SYMMETRIC + ASYMMETRIC)
+def test_one_worker_represents_identical_workers(changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    conditions, evaluations = override(ISLANDS, changes), record_calls(monkeypatch, ClosedFormEvaluator, "run")
+    timing = build_step_simulator(conditions).simulate(STEP)
+    assert not evaluations or changes in ASYMMETRIC
+
+    def decline(*args: object) -> NoReturn:
+        raise WorkersDifferError
+
+    monkeypatch.setattr(step_time, "evaluate_uniform", decline)
+    monkeypatch.setattr(step_time, "is_uniform", lambda values: False)
+    assert describe(timing) == describe(build_step_simulator(conditions).simulate(STEP))
+
+
+def test_repeated_steps_are_not_simulated_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps, simulations = [STEP] * 20 + [STEP[:4]] * 20, record_calls(monkeypatch, StepSimulator, "simulate")
+    fast, plain = (LockstepClock(build_step_simulator(ISLANDS)) for _ in range(2))
+    seconds = [fast.advance(step).simulated_seconds for step in steps]
+    assert len(simulations) == 3
+    assert seconds == [plain.advance((*step,)).simulated_seconds for step in steps]
+
+
+def test_only_collectives_on_changed_links_are_timed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared, faster = SharedResults(), override(ISLANDS, {"network.bandwidth": 7e9})
+    expected = describe(build_step_simulator(faster).simulate(STEP))
+    build_step_simulator(ISLANDS, shared=shared).simulate(STEP)
+    timed = record_calls(monkeypatch, CollectiveTimer, "_on_constant_links")
+    assert describe(build_step_simulator(faster, shared=shared).simulate(STEP)) == expected
+    assert [axis for axis, *_ in timed] == ["replicas"]
+
+
+class SerializingStar(Star):
+    """A star whose latency depends on its bandwidth."""
+
+    def graph(self, hosts: int) -> Any:
+        return Star(bandwidth=self.bandwidth, latency=12_000 / self.bandwidth).graph(hosts)
+
+
+def test_results_are_shared_only_if_nothing_but_rates_differ() -> None:
+    assert describe_routing(override(ISLANDS, {"network.bandwidth": 7e9})) == describe_routing(ISLANDS)
+    for changes in ({"network.latency": 1e-3}, {"network.window": 1000}, {"overlap.policy": "fsdp"}):
+        assert describe_routing(override(ISLANDS, changes)) != describe_routing(ISLANDS)
+    slow, fast = (ISLANDS.model_copy(update={"network": SerializingStar(bandwidth=rate)}) for rate in (1e6, 1e9))
+    assert describe_routing(slow) != describe_routing(fast)
