@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from operator import attrgetter
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
@@ -30,6 +31,7 @@ COLUMNS = (
     "start_seconds",
     "end_seconds",
 )
+_STORED_FIELDS = attrgetter(*COLUMNS[1:-2])
 
 
 @dataclass(frozen=True)
@@ -88,10 +90,10 @@ class Ledger:
         self.mesh = mesh
         self._plans = plans
         self._first_row = len(self._rows)
-        self._entries = lru_cache(maxsize=None)(self._step_entries)
+        self._steps: dict[StepOps, tuple[tuple[LedgerEntry, ...], int]] = {}
+        self._latest: tuple[StepOps, tuple[tuple[LedgerEntry, ...], int]] | None = None
         # Cached because a model has many tensors but few distinct sizes.
         self._sent = lru_cache(maxsize=4096)(lambda plan, *args: int(plan.total_sent(*args)))
-        self._totals = lru_cache(maxsize=None)(lambda ops: sum(e.sent_bytes_total for e in self._entries(ops)))
 
     def make_collective_entry(
         self, op: CollectiveOp, plans: Sequence[Plan], workers: tuple[int, ...] = ()
@@ -128,13 +130,24 @@ class Ledger:
             self.make_collective_entry(op, plans) for op, plans in zip(collectives, self._plans(ops), strict=True)
         )
 
+    def _look_up(self, ops: StepOps) -> tuple[tuple[LedgerEntry, ...], int]:
+        """Return a step's entries and their total bytes."""
+        # Hashing a step is expensive, and consecutive steps are usually the same object.
+        if self._latest is None or self._latest[0] is not ops:
+            known = self._steps.get(ops)
+            if known is None:
+                entries = self._step_entries(ops)
+                known = self._steps[ops] = entries, sum(entry.sent_bytes_total for entry in entries)
+            self._latest = ops, known
+        return self._latest[1]
+
     def list_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
         """Return the log entries for the collectives of a synchronous training step, without recording them."""
-        return self._entries(ops)
+        return self._look_up(ops)[0]
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
         """Record the collectives of a synchronous training step, given the (start, end) time of each in order."""
-        for entry, (start, end) in zip(self._entries(ops), times, strict=True):
+        for entry, (start, end) in zip(self.list_entries(ops), times, strict=True):
             self._rows.append((step, entry, start, end))
 
     def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
@@ -143,7 +156,7 @@ class Ledger:
 
     def step_bytes(self, ops: StepOps) -> int:
         """Return the total bytes sent by all workers in a step."""
-        return self._totals(ops)
+        return self._look_up(ops)[1]
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -162,6 +175,12 @@ class Ledger:
             groups[key] = entry, rows[id(entry)] + (groups[key][1] if key in groups else 0)
         return list(groups.values())
 
+    def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
+        """Return the step of each row, the entries that the rows share, and each row's index into these entries."""
+        entries = {id(row[1]): row[1] for row in self._rows}
+        index_of = {key: index for index, key in enumerate(entries)}
+        return [row[0] for row in self._rows], list(entries.values()), [index_of[id(row[1])] for row in self._rows]
+
     def columns(self) -> dict[str, list[object]]:
         """Return the table by column, in the order of :data:`COLUMNS`."""
         table: dict[str, list[object]] = {"step": [row[0] for row in self._rows]}
@@ -174,9 +193,8 @@ class Ledger:
     def sha256(self) -> str:
         """Return the SHA-256 hex digest of all rows, excluding their timestamps."""
         digest = hashlib.sha256()
-        text: dict[LedgerEntry, bytes] = {}
-        for step, entry, _, _ in self._rows:
-            if entry not in text:
-                text[entry] = "\x1f".join(str(getattr(entry, name)) for name in COLUMNS[1:-2]).encode()
-            digest.update(f"{step}\x1f".encode() + text[entry] + b"\n")
+        steps, entries, indices = self.index_rows()
+        texts = ["\x1f".join(map(str, _STORED_FIELDS(entry))) for entry in entries]
+        for step, index in zip(steps, indices, strict=True):
+            digest.update(f"{step}\x1f{texts[index]}\n".encode())
         return digest.hexdigest()

@@ -1,8 +1,9 @@
-"""Garbage collector tuning that avoids repeatedly scanning thousands of suspended worker coroutines."""
+"""Garbage collector tuning that avoids repeatedly scanning long-lived objects."""
 
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -23,3 +24,21 @@ def disable_full_gc() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(young, middle, old)
+
+
+@contextmanager
+def freeze_imports() -> Iterator[None]:
+    """Import modules without garbage collection, then exempt all existing objects from later collections.
+
+    Importing PyTorch creates hundreds of thousands of objects that live until the process ends. Every full collection,
+    including those at exit, would scan them. Use this only at the start of a command.
+    """
+    enabled, modules = gc.isenabled(), len(sys.modules)
+    gc.disable()
+    try:
+        yield
+        if len(sys.modules) > modules:
+            gc.freeze()
+    finally:
+        if enabled:
+            gc.enable()

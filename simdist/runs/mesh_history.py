@@ -21,6 +21,7 @@ from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.scenario.validation_errors import validate_settings
+from simdist.timing.shared_results import SharedResults
 from simdist.url_redaction import redact_data
 
 
@@ -30,12 +31,14 @@ class MeshTraffic(NamedTuple):
     conditions: HasTimingConfig
     network: Network
     transfers: Sequence[tuple[LedgerEntry, int]]
+    shared: SharedResults | None = None
 
 
 def count_link_bytes(traffic: Sequence[MeshTraffic], steps: int, key: str = "bandwidth") -> float | None:
     """Return the mean bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
     counts = [
-        build_link_traffic(one.conditions, one.network, key).count_per_step(one.transfers, steps) for one in traffic
+        build_link_traffic(one.conditions, one.network, key, one.shared).count_per_step(one.transfers, steps)
+        for one in traffic
     ]
     known = [count for count in counts if count is not None]
     return sum(known) if known else None

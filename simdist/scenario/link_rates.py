@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -34,13 +35,14 @@ _MIN_RATE, _MAX_LATENCY = 1e3, 1.0
 
 def get_other_rate_settings(network: Topology) -> dict[str, Any]:
     """Return the non-null settings other than ``bandwidth`` that set link rates, directly or through a file."""
-    given = {key: getattr(network, key) for key in type(network).model_fields if key != "bandwidth"}
-    fields = type(network).model_fields
-    return {
-        key: value
-        for key, value in given.items()
-        if value is not None and (_contains_rate(fields[key].annotation) or _has_marker(fields[key].metadata))
-    }
+    given = {key: getattr(network, key) for key in _list_rate_fields(type(network)) if key != "bandwidth"}
+    return {key: value for key, value in given.items() if value is not None}
+
+
+@lru_cache(maxsize=64)
+def _list_rate_fields(topology: type[BaseModel]) -> tuple[str, ...]:
+    fields = topology.model_fields.items()
+    return tuple(key for key, field in fields if _contains_rate(field.annotation) or _has_marker(field.metadata))
 
 
 def find_missing_units(network: Topology) -> list[str]:

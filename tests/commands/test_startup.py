@@ -82,3 +82,5 @@ def test_a_one_step_run_and_its_re_timing_load_nothing_heavy(folder: Path) -> No
     assert len(own) < MOST
     every, _ = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"), torch=False)
     assert "torch" not in every, "these train nothing"
+    every, _ = loaded(retime, torch=False)
+    assert not every & {"pandas", "pyarrow.compute"}

@@ -20,6 +20,7 @@ from simdist.commands.options import (
 )
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
+from simdist.machine.gc_control import freeze_imports
 from simdist.machine.terminal import print_notice
 
 app = typer.Typer()
@@ -35,8 +36,9 @@ def retime(
     as_json: JSON = False,
 ) -> dict[str, Any]:
     """Re-simulate a run's timing under other networks."""
-    from simdist.commands.retime_command import retime_command
-    from simdist.results.io.staging import open_results
+    with freeze_imports():
+        from simdist.commands.retime_command import retime_command
+        from simdist.results.io.staging import open_results
 
     with open_results(run, print_notice) as place:
         return retime_command(place.local_folder, changes or [], over or [], out, place.display)
@@ -59,9 +61,10 @@ def plan(
     trust: TRUST = False,
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
-    from simdist.commands.plan_command import plan_command
-    from simdist.files.import_trust import block_bundled_imports
-    from simdist.scenario.loading import parse_over, parse_set
+    with freeze_imports():
+        from simdist.commands.plan_command import plan_command
+        from simdist.files.import_trust import block_bundled_imports
+        from simdist.scenario.loading import parse_over, parse_set
 
     with block_bundled_imports(model, [parse_set(changes or []), parse_over(over or [])], trust):
         return plan_command(model, collect_overrides(changes, engine), over or [], out)

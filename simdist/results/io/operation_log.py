@@ -56,11 +56,15 @@ class ProgramFile:
 
     def __init__(self) -> None:
         self._indices: dict[StepOps, int] = {}
+        self._latest: tuple[StepOps, int] | None = None
         self.steps: list[int] = []
         self.mesh_changes: list[MeshChange] = []
 
     def add(self, ops: StepOps) -> None:
-        self.steps.append(self._indices.setdefault(ops, len(self._indices)))
+        # Hashing a step is expensive, and consecutive steps are usually the same object.
+        if self._latest is None or self._latest[0] is not ops:
+            self._latest = ops, self._indices.setdefault(ops, len(self._indices))
+        self.steps.append(self._latest[1])
 
     def ops(self) -> list[StepOps]:
         """Return the operations of every step, in order."""

@@ -16,7 +16,6 @@ from typing import Annotated, Any, TypeAlias
 
 import numpy as np
 import pyarrow
-import pyarrow.compute
 import pyarrow.parquet
 from numpy.typing import NDArray
 from pydantic import ConfigDict, Field, ValidationError
@@ -24,6 +23,7 @@ from pydantic import ConfigDict, Field, ValidationError
 from simdist.compat.folder_format import check_format
 from simdist.errors import InputError
 from simdist.files.yaml_io import parse_yaml
+from simdist.results.io.arrow_arrays import to_float64
 from simdist.results.io.step_columns import COLUMNS
 from simdist.settings import Settings
 
@@ -277,9 +277,7 @@ def read_numeric_column(path: Path, table: Any, name: str, whole: bool = False) 
     column = table[name]
     if not (is_numeric_type(column.type) or pyarrow.types.is_null(column.type)):
         raise damaged_file_error(path, f"{name}: got a column of {column.type}; expected numbers")
-    values = np.asarray(
-        pyarrow.compute.cast(column, pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False), dtype=np.float64
-    )
+    values = to_float64(column)
     if whole and not bool(np.all((values >= 0) & (values <= 1e30))):
         wrong = values[~((values >= 0) & (values <= 1e30))][0]
         raise damaged_file_error(path, f"{name}: got {wrong}; expected a finite number of zero or more in every row")

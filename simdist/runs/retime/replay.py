@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.compat.recordings import lacks_costs
@@ -32,9 +32,10 @@ from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
 from simdist.runs.retime.inputs import check_roots, check_workers
-from simdist.runs.timing_builders import build_step_simulator, build_timeline
+from simdist.runs.timing_builders import build_step_simulator, build_timeline, describe_routing
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
+from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 
 
@@ -153,6 +154,7 @@ class _Phase(NamedTuple):
     program: list[StepOps]
     conditions: Conditions
     pricer: StepSimulator
+    shared: SharedResults
 
 
 class RecordedLockstepRun(RecordedRun):
@@ -163,12 +165,14 @@ class RecordedLockstepRun(RecordedRun):
     ) -> None:
         super().__init__(folder)
         self._program, self._parts = recording.ops(), recording.split_by_mesh()
-        self._structures = [list(dict.fromkeys(part)) for part in self._parts]
+        self._structures = [list({id(ops): ops for ops in part}.values()) for part in self._parts]
         self._changes, self._overridden = recording.mesh_changes, overridden
         for structures, one in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
             check_roots(folder, structures, one)
         self.missing_costs = lacks_costs([ops for structures in self._structures for ops in structures])
         self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
+        #: The latest routing of each mesh, and the results that hold for it.
+        self._shared: dict[int, tuple[object, SharedResults]] = {}
         self.check_step_count(len(self._program))
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
@@ -180,7 +184,7 @@ class RecordedLockstepRun(RecordedRun):
         columns["sent_bytes_per_worker"] = cached.sent_per_worker
         trace = self._build_trace(phases[0], times) if traced else None
         traffic = [
-            MeshTraffic(phase.conditions, phase.pricer.network, transfers)
+            MeshTraffic(phase.conditions, phase.pricer.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
         ]
         return ReplayResult(columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic)
@@ -193,8 +197,14 @@ class RecordedLockstepRun(RecordedRun):
         return [*former, latest]
 
     def _build_phases(self, latest: Conditions) -> list[_Phase]:
-        conditions = self._list_conditions(latest, self._overridden)
-        return [_Phase(part, one, build_step_simulator(one)) for part, one in zip(self._parts, conditions, strict=True)]
+        phases = []
+        for index, one in enumerate(self._list_conditions(latest, self._overridden)):
+            routing = describe_routing(one)
+            if index not in self._shared or self._shared[index][0] != routing:
+                self._shared[index] = routing, SharedResults()
+            shared = self._shared[index][1]
+            phases.append(_Phase(self._parts[index], one, build_step_simulator(one, shared=shared), shared))
+        return phases
 
     def _build_trace(self, first: _Phase, times: Sequence[StepTimes]) -> PerfettoTrace:
         """Trace the steps on the first mesh."""
@@ -216,10 +226,10 @@ class RecordedLockstepRun(RecordedRun):
             ledger = Ledger(phases[0].conditions.mesh.shape, phases[0].pricer.plans)
             steps, sent, per_worker = iter(self.steps.step_numbers), [], []
             transfers: list[Sequence[tuple[LedgerEntry, int]]] = []
-            for program, conditions, pricer in phases:
+            for program, conditions, pricer, _ in phases:
                 ledger.change_mesh(conditions.mesh.shape, pricer.plans)
                 for ops in program:
-                    ledger.add_step(next(steps), ops, repeat((0.0, 0.0), _count_collectives(ops)))
+                    ledger.add_step(next(steps), ops, repeat((0.0, 0.0), len(ledger.list_entries(ops))))
                     sent.append(ledger.step_bytes(ops))
                     per_worker.append(sent[-1] / conditions.workers)
                 transfers.append(ledger.count_transfers())
@@ -238,8 +248,10 @@ class RecordedLockstepRun(RecordedRun):
             if key not in relative:
                 pairs = list(collective_times(ops, replace(step_times, start=0.0)))
                 relative[key] = np.array(pairs, dtype=np.float64).reshape(-1, 2).T
-            parts.append(step_times.start + relative[key])
-        return np.concatenate(parts, axis=1)
+            parts.append(relative[key])
+        starts = np.repeat([step_times.start for step_times in times], [part.shape[1] for part in parts])
+        absolute: NDArray[np.float64] = starts + np.concatenate(parts, axis=1)
+        return absolute
 
 
 def _simulate(phases: Sequence[_Phase]) -> list[StepTimes]:
@@ -248,10 +260,6 @@ def _simulate(phases: Sequence[_Phase]) -> list[StepTimes]:
         clock.change_mesh(phase.pricer)
         times += map(clock.advance, phase.program)
     return times
-
-
-def _count_collectives(ops: StepOps) -> int:
-    return sum(isinstance(op, CollectiveOp) for wave in ops for op in wave)
 
 
 class RecordedEventRun(RecordedRun):

@@ -11,6 +11,7 @@ from typing import Any
 from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
+from simdist.named_config import to_plain_data
 from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder
 from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
 from simdist.results.io.recorder import write_json
@@ -26,6 +27,7 @@ from simdist.scenario.link_rates import (
     find_missing_units,
     get_other_rate_settings,
 )
+from simdist.scenario.timing_config import Conditions
 
 #: Traces are written only for up to this many networks, because tracing takes longer than retiming.
 MAX_TRACED_NETWORKS = 10
@@ -35,21 +37,49 @@ _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.
 LOCK_TIMEOUT_SECONDS = 60.0
 
 
-def _write_retimed(recorded: RecordedRun, priced: ReplayResult, folder: Path) -> dict[str, Any]:
+class _SettingsFormatter:
+    """Formatter of ``network.yaml`` that converts each distinct setting to YAML once; networks share most of them."""
+
+    def __init__(self) -> None:
+        self._sections: dict[str, tuple[object, str]] = {}
+        self._lines: dict[tuple[str, str, str], str] = {}
+
+    def format(self, conditions: Conditions) -> str:
+        for section in TIMING_SECTIONS:
+            settings = getattr(conditions, section)
+            if section not in self._sections or self._sections[section][0] is not settings:
+                lines = [
+                    self._format_setting(section, *item) for item in to_plain_data(settings, conditions.kinds).items()
+                ]
+                self._sections[section] = settings, "".join([f"{section}:\n", *lines])
+        return "".join(text for _, text in self._sections.values())
+
+    def _format_setting(self, section: str, key: str, value: Any) -> str:
+        text = section, key, repr(value)
+        if text not in self._lines:
+            self._lines[text] = dump_yaml({section: {key: value}}).partition("\n")[2]
+        return self._lines[text]
+
+
+def _write_retimed(
+    recorded: RecordedRun, priced: ReplayResult, folder: Path, settings: str, *, first: bool
+) -> dict[str, Any]:
     """Write the results of re-simulating a run on one network to ``folder``, and return their summary.
+
+    Args:
+        settings: the contents of ``network.yaml``.
+        first: whether this is the command's first result in the parent folder, which is then checked too.
 
     Raises:
         InputError: if ``folder`` contains something other than an earlier ``simdist retime`` result.
     """
     summary = recorded.summarize(priced)
-    resolved = priced.conditions.to_dict()
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with lock_folder(folder.parent, LOCK_TIMEOUT_SECONDS):  # concurrent commands may write the same folder
-            _check_output_folder(folder)
+            _check_output_folder(folder, with_siblings=first)
             with atomic_folder(folder) as draft:
-                network = dump_yaml({key: resolved[key] for key in TIMING_SECTIONS})
-                (draft / "network.yaml").write_text(network, encoding="utf-8")
+                (draft / "network.yaml").write_text(settings, encoding="utf-8")
                 recorded.steps.write(draft / "steps.parquet", priced.columns)
                 priced.table.write(draft / "ledger.parquet", *priced.times)
                 if priced.trace is not None:
@@ -108,10 +138,12 @@ def retime_run(
         if "network.latency" in over:
             check_latency_used([point.scenario for point in points], saved.network.latency)
         traced = len(points) <= MAX_TRACED_NETWORKS
-        rows, link_bytes = [], []
+        rows, link_bytes, formatter = [], [], _SettingsFormatter()
         for point in points:
             priced = recorded.replay(point.scenario, traced)
-            rows.append((point.changes, _write_retimed(recorded, priced, target / point.name)))
+            settings = formatter.format(priced.conditions)
+            summary = _write_retimed(recorded, priced, target / point.name, settings, first=point is points[0])
+            rows.append((point.changes, summary))
             rates = get_other_rate_settings(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
             link_bytes.append({f"network.{key}": priced.count_link_bytes(key) for key in changed})
@@ -172,13 +204,13 @@ def find_finished_runs(path: Path) -> list[Path]:
     return finished
 
 
-def _check_output_folder(folder: Path) -> None:
-    """Raise InputError if ``folder`` or its parent contains anything other than ``simdist retime`` results."""
+def _check_output_folder(folder: Path, *, with_siblings: bool) -> None:
+    """Raise InputError if ``folder``, or optionally its parent, contains anything but ``simdist retime`` results."""
     if folder.parent.is_symlink() and detect_folder_kind(folder.parent.parent) is not None:
         raise InputError(
             f"got {str(folder.parent)!r}, a symlink inside a run folder; expected a real folder, or --out DIR"
         )
-    for path, is_ours in ((folder.parent, _holds_retimings), (folder, _is_retiming)):
+    for path, is_ours in (*([(folder.parent, _holds_retimings)] if with_siblings else []), (folder, _is_retiming)):
         try:
             foreign = path.exists() and not is_vacant(path) and not is_ours(path)
         except OSError as error:

@@ -1,0 +1,52 @@
+"""Conversion between NumPy and Arrow arrays through their buffers.
+
+``pyarrow.array`` and ``Array.to_numpy`` import pandas, which takes longer than retiming a run on dozens of networks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+
+def to_arrow(values: Sequence[Any] | NDArray[Any], kind: Any) -> Any:
+    """Return numbers as an Arrow array of the integer or floating-point type ``kind``. None becomes null."""
+    if not isinstance(values, np.ndarray) and None in values:
+        return pa.array(values, kind)
+    data = np.ascontiguousarray(values, dtype=_numpy_dtype(kind))
+    return pa.Array.from_buffers(kind, len(data), [None, pa.py_buffer(data)])
+
+
+def to_arrow_dictionary(values: Sequence[str], rows: NDArray[np.intp]) -> Any:
+    """Return the strings ``values[row]`` for each of ``rows`` as a dictionary-encoded Arrow array."""
+    codes: dict[str, int] = {}
+    indices = np.array([codes.setdefault(value, len(codes)) for value in values], dtype=np.int32)[rows]
+    texts = [value.encode() for value in codes]
+    offsets = np.cumsum([0, *map(len, texts)], dtype=np.int32)
+    buffers = [None, pa.py_buffer(offsets), pa.py_buffer(b"".join(texts))]
+    return pa.DictionaryArray.from_arrays(
+        to_arrow(indices, pa.int32()), pa.Array.from_buffers(pa.string(), len(texts), buffers)
+    )
+
+
+def to_float64(column: Any) -> NDArray[np.float64]:
+    """Return a chunked Arrow array of integers, floating-point numbers or nulls as float64, with NaN for nulls."""
+    if pa.types.is_null(column.type):
+        return np.full(len(column), np.nan)
+    parts = [np.empty(0)]
+    for chunk in filter(len, column.chunks):
+        (validity, data), end = chunk.buffers(), chunk.offset + len(chunk)
+        values = np.frombuffer(data, _numpy_dtype(chunk.type), end).astype(np.float64)
+        if chunk.null_count:
+            values[np.unpackbits(np.frombuffer(validity, np.uint8), count=end, bitorder="little") == 0] = np.nan
+        parts.append(values[chunk.offset :])
+    return np.concatenate(parts)
+
+
+def _numpy_dtype(kind: Any) -> np.dtype[Any]:
+    letter = "f" if pa.types.is_floating(kind) else "i" if pa.types.is_signed_integer(kind) else "u"
+    return np.dtype(f"{letter}{kind.bit_width // 8}")

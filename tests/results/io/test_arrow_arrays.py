@@ -1,0 +1,30 @@
+"""Conversions through buffers equal pyarrow's own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from simdist.results.io.arrow_arrays import to_arrow, to_arrow_dictionary, to_float64
+
+
+@pytest.mark.parametrize("kind", [pa.int8(), pa.uint32(), pa.int64(), pa.float32(), pa.float64()])
+@pytest.mark.parametrize("values", [[], [3, 1, 2], [1, None, 3, 4, 5, 6, 7, 8, 9, None, 11]])
+def test_numbers_survive_the_round_trip(values: list[int | None], kind: Any) -> None:
+    array = to_arrow(values, kind)
+    assert array.equals(pa.array(values, kind))
+    column = pa.chunked_array([array, array[:0], array[1:]], kind)
+    np.testing.assert_array_equal(to_float64(column), np.array(column.to_pylist(), dtype=np.float64))
+
+
+def test_a_column_of_nulls_becomes_nan() -> None:
+    np.testing.assert_array_equal(to_float64(pa.chunked_array([pa.nulls(2)])), [np.nan, np.nan])
+
+
+def test_strings_are_selected_by_row() -> None:
+    array = to_arrow_dictionary(["é", "", "é", "b"], np.array([3, 0, 1, 2]))
+    assert array.to_pylist() == ["b", "é", "", "é"]
+    assert len(array.dictionary) == 3
