@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.commands.plan_reduce_dtype import describe_reduce_dtype, estimate_step_seconds, planner
+from simdist.commands.plan_reduce_dtype import describe_reduce_dtype, planner
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_file, atomic_folder
@@ -14,7 +14,7 @@ from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario, Sweep
@@ -82,11 +82,11 @@ def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
 
 def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstimate]:
     """Return a function that takes a name in ``points`` and estimates that scenario, naming it in any error."""
-    plan = planner(points.values())
+    plan, simulators = planner(points.values()), SimulatorCache()
 
     def planned(name: str) -> RunEstimate:
         try:
-            return plan(points[name])
+            return plan(points[name], simulators)
         except InputError as error:
             if len(points) == 1:
                 raise

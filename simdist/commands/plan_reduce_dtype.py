@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
@@ -21,7 +21,7 @@ STANDARD_CODEC, HALF_SIZE_CODEC = "fp32", "bf16"
 MIN_STEP_FRACTION = 0.05
 
 
-def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario], RunEstimate]:
+def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario, SimulatorCache], RunEstimate]:
     """Return the function that estimates each of the scenarios.
 
     It also reports the step time with gradients reduced in bf16 instead of fp32, or the reverse, unless the scenarios
@@ -30,13 +30,14 @@ def planner(scenarios: Iterable[Scenario]) -> Callable[[Scenario], RunEstimate]:
     return plan if len({scenario.codecs["grads"] for scenario in scenarios}) > 1 else plan_with_both_dtypes
 
 
-def plan_with_both_dtypes(scenario: Scenario) -> RunEstimate:
+def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Estimate a scenario, plus its step time with fp32 and bf16 gradient reduction swapped if that could matter.
 
     Raises:
         InputError: see :func:`simdist.runs.estimate.core.plan`.
     """
-    planned, codec = plan(scenario), scenario.codecs["grads"]
+    simulators = simulators or SimulatorCache()
+    planned, codec = plan(scenario, simulators), scenario.codecs["grads"]
     reduces = any(purpose == "grad_reduce" for purpose, _ in planned.sent)
     # Halving the bytes saves at most the exposed time, and doubling them adds at most the total communication time.
     max_change = planned.split["exposed_comm_seconds"] + (
@@ -49,12 +50,8 @@ def plan_with_both_dtypes(scenario: Scenario) -> RunEstimate:
     ):
         return planned
     other = HALF_SIZE_CODEC if codec == STANDARD_CODEC else STANDARD_CODEC
-    return replace(planned, otherwise=(other, estimate_step_seconds(override(scenario, {"wire.grads": other}))))
-
-
-def estimate_step_seconds(scenario: Scenario) -> float:
-    """Return a scenario's estimated step time in seconds."""
-    return plan(scenario).step_seconds
+    seconds = estimate_step_seconds(override(scenario, {"wire.grads": other}), simulators)
+    return replace(planned, otherwise=(other, seconds))
 
 
 def describe_reduce_dtype(scenario: Scenario) -> str:

@@ -27,6 +27,7 @@ from simdist.engines.collective_ops import chunk_length
 from simdist.engines.engine import LocalEngine
 from simdist.engines.inline import SingleWorkerOps, inline_worker
 from simdist.engines.lockstep import Resolver, group_by_phase
+from simdist.engines.meta_shape_cache import MetaShapeCache
 from simdist.engines.payload_encoding import GroupRanks
 from simdist.program import MeshShape, Worker
 from simdist.program.objective import Objective, Params, ValidationFn
@@ -140,13 +141,16 @@ class MetaRandomMode(TorchFunctionMode):
     """A torch function mode that makes ``rand`` and ``randn`` calls with a generator return meta tensors.
 
     Sampling real values for a model with 405e9 parameters would take hours. The mode also tracks reads of tensor
-    values.
+    values, and caches the shapes that repeated calls return.
 
     Attributes:
         read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
     """
 
-    read = False
+    def __init__(self) -> None:
+        super().__init__()
+        self.read = False
+        self._shapes = MetaShapeCache()
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
@@ -155,7 +159,7 @@ class MetaRandomMode(TorchFunctionMode):
         options = dict(kwargs or {})
         if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
             options["device"] = META
-        return func(*args, **options)
+        return self._shapes.call(func, args, options)
 
 
 @contextmanager

@@ -83,7 +83,9 @@ class Stack:
         The values do not depend on the mesh. The result is ``[..., matrices, *result shape]``, with as many leading
         dimensions as ``like`` (``[..., matrices, rows, cols]``).
         """
-        values = [make(key) for key in self.keys if key is not None]
+        names = [key for key in self.keys if key is not None]
+        # Meta tensors have no values, so one matrix represents all of them.
+        values = [make(names[0])] * len(names) if like.is_meta else [make(name) for name in names]
         stacked = like.new_zeros((len(self.keys), *values[0].shape))
         stacked[[index for index, key in enumerate(self.keys) if key is not None]] = torch.stack(values).to(stacked)
         stacked = stacked.reshape((1,) * (like.ndim - 3) + stacked.shape)

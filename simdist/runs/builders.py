@@ -96,14 +96,17 @@ def _load_on_device(scenario: Scenario, device: torch.device) -> Task:
     return task
 
 
-def configure_task(scenario: Scenario, task: Task) -> Task:
+def configure_task(scenario: Scenario, task: Task, *, network_built: bool = False) -> Task:
     """Apply the scenario's output dtype to ``task`` (the loaded model and data), validate it and return it.
+
+    Args:
+        network_built: whether the caller has already built the network, which validates it.
 
     Raises:
         InputError: if the task's parameters or examples are incompatible with the scenario.
     """
     _set_output_dtype(scenario, task)
-    check_fits(scenario, task.units)
+    check_fits(scenario, task.units, network_built=network_built)
     return task
 
 

@@ -329,17 +329,19 @@ def check_machine(scenario: Scenario) -> None:
             )
 
 
-def check_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
+def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool = False) -> None:
     """Check that the network and compute settings fit the worker count and model, and the optimizer the parameters.
 
     Args:
         scenario: the scenario to validate.
         units: the model's FSDP units (see :class:`simdist.workloads.workload.Task`).
+        network_built: whether the caller has already built the network, which validates it.
 
     Raises:
         InputError: if any of them are incompatible.
     """
-    scenario.network.network(scenario.workers)
+    if not network_built:
+        scenario.network.network(scenario.workers)
     scenario.compute.check(scenario.workers, [unit.name for unit in units])
     check_optimizer_fits(scenario, units)
 

@@ -9,7 +9,7 @@ import pytest
 from simdist.commands.plan_command import format_plan_header
 from simdist.commands.plan_reduce_dtype import MIN_STEP_FRACTION, plan_with_both_dtypes, planner
 from simdist.commands.plan_tables import build_plan_tables
-from simdist.runs.estimate.core import RunEstimate, plan
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
@@ -54,6 +54,14 @@ def test_where_the_network_decides_the_step_is_told_both_ways(own: str, other: s
     (table,) = build_plan_tables([("one", found)])
     assert f"  step, gradients in {other}" in list(table.columns[0].cells)
     assert own in format_plan_header([found]).split("gradients: ")[1].split("\n")[0]
+
+
+def test_plans_share_a_simulator_only_on_the_same_network() -> None:
+    simulators = SimulatorCache()
+    first = simulators.get(small())
+    assert simulators.get(small(**{"wire.grads": "bf16", "optimizer.name": "muon"})) is first
+    for changes in ({"network.bandwidth": 1e6}, {"mesh.shards": 2}, {"compute.mfu": 0.1}, {"overlap.policy": "none"}):
+        assert simulators.get(small()) is not simulators.get(small(**changes))
 
 
 @pytest.mark.slow

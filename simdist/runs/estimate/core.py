@@ -19,18 +19,26 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, S
 from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
+from simdist.machine.gc_control import disable_full_gc
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.estimate.memory import PeakMemory, estimate_memory
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
-from simdist.runs.estimate.steps import StepSeconds, estimate_uniform_steps, translate_meta_errors
-from simdist.runs.timing_builders import build_compute
+from simdist.runs.estimate.steps import (
+    StepSeconds,
+    estimate_uniform_steps,
+    simulate_uniform_seconds,
+    translate_meta_errors,
+)
+from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario import Scenario
 from simdist.scenario.size_limits import check_size
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.compute.useful_work import useful_seconds
+from simdist.timing.step_time import StepSimulator
 from simdist.units import format_size, format_time
+from simdist.workloads.workload import Task
 
 #: Ledger purposes under which gradient compressors record their computation.
 COMPRESSION_PURPOSES = ("grad_reduce", "outer_sync")
@@ -199,24 +207,36 @@ class RunEstimate:
         }
 
 
-def plan(scenario: Scenario) -> RunEstimate:
+class SimulatorCache:
+    """The step-time model of the latest estimate, reused with its routes and durations if the next one can share it."""
+
+    def __init__(self) -> None:
+        self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
+
+    def get(self, scenario: Scenario) -> StepSimulator:
+        """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
+        settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
+        if self._latest is None or self._latest[0] != settings:
+            self._latest = settings, build_step_simulator(scenario)
+        return self._latest[1]
+
+
+@disable_full_gc()
+def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Estimate the first ``scenario.steps`` steps without training, allocating tensors or drawing random numbers.
+
+    Args:
+        simulators: shares work between consecutive estimates on the same network.
 
     Raises:
         InputError: if the scenario is invalid or cannot be estimated from shapes alone.
     """
-    if not scenario.schedule.timeless:
-        raise InputError(
-            f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
-            "have no common steps to estimate; expected a schedule such as 'every_step' or 'gossip', or run a small "
-            "model instead"
-        )
-    check_size(scenario, planned=True)
-    with translate_meta_errors(scenario):
-        task = scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
-    job = build_job(scenario, configure_task(scenario, task), planned=True)
-    estimate_steps = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
-    recording, ops, times, ledger, passes, held, slow_link_bytes, notes = estimate_steps(scenario, job)
+    task = _build_meta_task(scenario)
+    simulator = (simulators or SimulatorCache()).get(scenario) if scenario.lockstep else None
+    job = build_job(scenario, configure_task(scenario, task, network_built=simulator is not None), planned=True)
+    recording, ops, times, ledger, passes, held, slow_link_bytes, notes = (
+        estimate_uniform_steps(scenario, job, simulator) if simulator else estimate_per_worker_steps(scenario, job)
+    )
     memory = estimate_memory(scenario, task, job.layout(), held, ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     sizes = parameters, task.samples_per_step, task.counted
@@ -233,3 +253,27 @@ def plan(scenario: Scenario) -> RunEstimate:
         notes,
         bottleneck_bytes_per_step=slow_link_bytes,
     )
+
+
+@disable_full_gc()
+def estimate_step_seconds(scenario: Scenario, simulators: SimulatorCache | None = None) -> float:
+    """Return ``plan(scenario).step_seconds``, without estimating bytes or memory if the schedule is in lockstep."""
+    if not scenario.lockstep:
+        return plan(scenario).step_seconds
+    task = _build_meta_task(scenario)
+    simulator = (simulators or SimulatorCache()).get(scenario)
+    job = build_job(scenario, configure_task(scenario, task, network_built=True), planned=True)
+    return simulate_uniform_seconds(scenario, job, simulator) / scenario.steps
+
+
+def _build_meta_task(scenario: Scenario) -> Task:
+    """Check that a scenario can be estimated, and build its model on the meta device."""
+    if not scenario.schedule.timeless:
+        raise InputError(
+            f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
+            "have no common steps to estimate; expected a schedule such as 'every_step' or 'gossip', or run a small "
+            "model instead"
+        )
+    check_size(scenario, planned=True)
+    with translate_meta_errors(scenario):
+        return scenario.workload.build(scenario.seed, scenario.torch_dtype, META)

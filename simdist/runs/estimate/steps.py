@@ -32,6 +32,7 @@ from simdist.timing.lockstep_clock import LockstepClock, collective_times
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.schedules import Job
+    from simdist.timing.step_time import StepSimulator
 
 
 class OpSpan(NamedTuple):
@@ -78,31 +79,42 @@ class StepEstimates(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def estimate_uniform_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate each step's bytes and time by running one worker, for runs where all workers do the same."""
-    pricer = build_step_simulator(scenario)
+def estimate_uniform_steps(scenario: Scenario, job: Job, simulator: StepSimulator | None = None) -> StepEstimates:
+    """Estimate each step's bytes and time by running one worker, for runs where all workers do the same.
+
+    Args:
+        simulator: the scenario's step-time model, if it has already been built.
+    """
+    pricer = simulator or build_step_simulator(scenario)
     ops, held = _record_steps(scenario, job)
     # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
-    algorithms = {step_ops: pricer.plans(step_ops) for step_ops in set(ops)}
+    algorithms = {step_ops: pricer.plans(step_ops) for step_ops in {id(one): one for one in ops}.values()}
     ledger, clock, times = Ledger(scenario.mesh.shape, algorithms.__getitem__), LockstepClock(pricer), []
     recording, passes = ProgramFile(), list[tuple[float, float]]()
+    timing = None
     for step, step_ops in enumerate(ops, 1):
         step_times = clock.advance(step_ops)
-        timing = step_times.timing
-        spans = [
-            OpSpan(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
-        ]
-        axes = Counter(
-            task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
-        )
+        if step_times.timing is not timing:  # consecutive steps usually share their timing
+            timing = step_times.timing
+            spans = [
+                OpSpan(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
+            ]
+            axes = Counter(
+                task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
+            )
+            phases, passes = split_phases(spans, timing.duration), passes or find_passes(spans)
         seconds = {name: getattr(step_times, name) for name in TIME_COLUMNS}
-        phases = split_phases(spans, timing.duration)
         times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
-        passes = passes or find_passes(spans)
         ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
         recording.add(step_ops)
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
     return StepEstimates(recording, ops, times, ledger, passes, held, slow_link_bytes)
+
+
+def simulate_uniform_seconds(scenario: Scenario, job: Job, simulator: StepSimulator) -> float:
+    """Return the simulated duration of all steps, as in :func:`estimate_uniform_steps`, without counting bytes."""
+    clock, (ops, _) = LockstepClock(simulator), _record_steps(scenario, job)
+    return [clock.advance(step_ops).simulated_seconds for step_ops in ops][-1]
 
 
 def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:

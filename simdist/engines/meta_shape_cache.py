@@ -1,0 +1,99 @@
+"""A cache of the output shapes of PyTorch functions on meta tensors.
+
+Most of PyTorch's meta kernels are written in Python and take up to a millisecond per call. A dry run repeats the same
+calls for every layer, so each distinct call is run once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+_PLAIN_TYPES = {bool, int, float, str, type(None), torch.dtype, torch.device, torch.layout, torch.memory_format}
+_SEQUENCE_TYPES = {tuple, list, torch.Size}
+
+
+class _UncacheableError(Exception):
+    """Raised for an argument that can affect the result through more than its metadata."""
+
+
+class _Output(NamedTuple):
+    """The metadata of a newly allocated meta tensor."""
+
+    shape: torch.Size
+    stride: tuple[int, ...]
+    dtype: torch.dtype
+
+    def allocate(self) -> Tensor:
+        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="meta")
+
+
+class MetaShapeCache:
+    """Caller of PyTorch functions that answers a repeated call on meta tensors with new tensors like the first results.
+
+    Only calls that return new meta tensors are cached. Nothing is cached under autograd or while a dispatch mode, such
+    as a FLOP counter, is watching the operators.
+    """
+
+    def __init__(self) -> None:
+        #: The result's type and tensors, by function and arguments.
+        self._results: dict[Hashable, tuple[type, tuple[_Output, ...]]] = {}
+        #: Functions that have returned something else for meta tensors, such as a view or a shape. These are cheap.
+        self._bypassed: set[Callable[..., Any]] = set()
+
+    def call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Return ``func(*args, **kwargs)``."""
+        if func in self._bypassed or "out" in kwargs or torch._C._len_torch_dispatch_stack():
+            return func(*args, **kwargs)
+        inputs: list[Tensor] = []
+        try:
+            key = func, torch.get_default_dtype(), _describe((args, *kwargs.items()), inputs)
+        except _UncacheableError:
+            return func(*args, **kwargs)
+        if (known := self._results.get(key)) is not None:
+            kind, outputs = known
+            return outputs[0].allocate() if kind is Tensor else kind([output.allocate() for output in outputs])
+        result = func(*args, **kwargs)
+        is_tuple = type(result) is tuple or type(result).__module__ == "torch.return_types"
+        tensors = result if is_tuple else (result,)
+        # Without a meta argument, the device could have come from a ``torch.device`` context.
+        if any(x.is_meta for x in inputs) or kwargs.get("device") is not None:
+            if _are_new(tensors, inputs):
+                self._results[key] = type(result), tuple(_Output(x.shape, x.stride(), x.dtype) for x in tensors)
+            elif inputs:
+                self._bypassed.add(func)
+        return result
+
+
+def _describe(value: Any, tensors: list[Tensor]) -> Hashable:
+    """Return a key for everything about ``value`` that a meta kernel can use, and append its tensors to ``tensors``."""
+    kind = type(value)
+    if kind in _PLAIN_TYPES:
+        return kind, value  # 1, 1.0 and True are equal, but promote differently
+    if kind in _SEQUENCE_TYPES:
+        return kind, *[_describe(item, tensors) for item in value]
+    # A real tensor could be a mask or a list of sizes, unless it is a floating-point scalar such as a step counter.
+    if _is_plain(value) and (value.is_meta or (value.ndim == 0 and value.is_floating_point())):
+        tensors.append(value)
+        return value.shape, value.stride(), value.dtype, value.is_meta
+    raise _UncacheableError
+
+
+def _is_plain(x: Any) -> bool:
+    """Return whether ``x`` is a dense tensor that neither autograd nor a transform such as ``vmap`` tracks."""
+    return (
+        type(x) is Tensor
+        and x.layout is torch.strided
+        and not (x.requires_grad or x.is_nested or torch._C._functorch.is_functorch_wrapped_tensor(x))
+    )
+
+
+def _are_new(outputs: Sequence[Any], inputs: Sequence[Tensor]) -> bool:
+    """Return whether all ``outputs`` are plain meta tensors, each at the start of a storage of its own."""
+    if not all(_is_plain(x) and x.is_meta and not x.storage_offset() for x in outputs):
+        return False
+    storages = {x.untyped_storage()._cdata for x in outputs} - {x.untyped_storage()._cdata for x in inputs}
+    return len(storages) == len(outputs)
