@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from simdist.communication.algorithms import Plan
-    from simdist.communication.descriptors import StepOps
-    from simdist.communication.ledger import LedgerEntry
-    from simdist.timing.collectives.durations import GroupDurations
-    from simdist.timing.graph.tasks import StepGraph
+from simdist.communication.descriptors import StepOps
+from simdist.communication.ledger import LedgerEntry
+from simdist.timing.collectives.durations import SharedDurations
+from simdist.timing.graph.tasks import StepGraph
 
 
 @dataclass(frozen=True)
@@ -19,13 +16,10 @@ class SharedResults:
 
     Attributes:
         graphs: the task graph of each step.
-        durations: by (axis, op, payload bytes, root), a collective's latest durations, with the algorithms and the
-            capacities of the used links for which they hold.
+        durations: the latest durations of each collective.
         link_bytes: by set of links and then by routing key, a transfer and the bytes that it sends over these links.
     """
 
     graphs: dict[StepOps, StepGraph] = field(default_factory=dict)
-    durations: dict[tuple[str, str, int, int], tuple[GroupDurations, tuple[Plan, ...], bytes]] = field(
-        default_factory=dict
-    )
+    durations: SharedDurations = field(default_factory=dict)
     link_bytes: dict[frozenset[int], dict[tuple[object, ...], tuple[LedgerEntry, int]]] = field(default_factory=dict)

@@ -125,7 +125,7 @@ class StepSimulator:
         self._overlap = overlap or NoOverlap()
         self._exact = exact
         self.planner = AlgorithmSelector(network, mesh, collectives)
-        self._times = CollectiveTimer(network, self.planner, shared)
+        self._times = CollectiveTimer(network, self.planner, None if shared is None else shared.durations)
         self._graphs = (shared or SharedResults()).graphs
         self._contention = ContentionModel(network, self.planner, compute)
         self._prepared: dict[StepOps, _PreparedStep] = {}

@@ -10,6 +10,7 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from simdist.communication.algorithms import Plan
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import drain
 from simdist.network.network import Network
@@ -18,7 +19,6 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.segments import iter_segments
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress, run_phases, simulate_round
-from simdist.timing.shared_results import SharedResults
 
 _LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
@@ -53,6 +53,11 @@ class GroupDurations:
         return cls(seconds, bool((users <= 1).all()), links, np.flatnonzero(users))
 
 
+#: By (axis, op, payload bytes, root), a collective's latest durations, with the algorithms and the capacities of the
+#: used links for which they hold.
+SharedDurations: TypeAlias = "dict[tuple[str, str, int, int], tuple[GroupDurations, tuple[Plan, ...], bytes]]"
+
+
 class CollectiveTimer:
     """Calculator of closed-form collective durations, cached if link capacities are constant.
 
@@ -66,7 +71,7 @@ class CollectiveTimer:
 
     _MAX_CACHED = 16384
 
-    def __init__(self, network: Network, planner: AlgorithmSelector, shared: SharedResults | None = None) -> None:
+    def __init__(self, network: Network, planner: AlgorithmSelector, shared: SharedDurations | None = None) -> None:
         self._shared = shared
         self._network = network
         self.planner = planner
@@ -105,12 +110,12 @@ class CollectiveTimer:
         if self._shared is None:
             return self._on_constant_links(*key)
         plans, capacities = self.planner.select_plans(*key), self._network.capacities
-        known = self._shared.durations.get(key)
+        known = self._shared.get(key)
         if known is not None and capacities[known[0].all_links].tobytes() == known[2] and plans == known[1]:
             return known[0]
         durations = self._on_constant_links(*key)
         if durations is not None:
-            self._shared.durations[key] = durations, plans, capacities[durations.all_links].tobytes()
+            self._shared[key] = durations, plans, capacities[durations.all_links].tobytes()
         return durations
 
     def _on_constant_links(self, axis: str, op: str, payload_bytes: int, root: int) -> GroupDurations | None:

@@ -70,7 +70,7 @@ class StreamLoads:
         self.links: list[Index] = np.split(link, np.searchsorted(group, np.arange(1, len(groups))))
         self.alone = slowest(crossings * seconds)
         self._near = slowest(crossings * np.where(network.long_distance_mask[link], 0.0, seconds))
-        self.together = slowest(seconds * np.bincount(link, crossings)[link])
+        self.together = slowest(np.bincount(link, crossings).astype(np.float64)[link] * seconds)
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
