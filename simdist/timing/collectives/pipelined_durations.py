@@ -59,7 +59,7 @@ class StreamLoads:
         hop_link = np.fromiter(chain.from_iterable(route.links for route in routes), dtype=np.intp)
         keys, key_of_hop = np.unique(hop_group * links + hop_link, return_inverse=True)
         group, link = divmod(keys, links)
-        crossings = np.bincount(key_of_hop, times[hop_pair], len(keys))
+        crossings = np.bincount(key_of_hop, times[hop_pair], len(keys)).astype(np.float64)
         seconds = 8 / network.capacities[link]
 
         def slowest(values: Floats) -> Floats:
