@@ -130,19 +130,23 @@ class GossipProgram(Program):
 
     @uniform
     async def _flatten(self, worker: Worker, params: list[Tensor]) -> Tensor:
-        return torch.cat([part.flatten() for part in self.replica.layout.unstack(params).values()])
+        return torch.cat([x.flatten() for x in self._drop_padding(params)])
 
     @uniform
     async def _mix(
         self, worker: Worker, params: list[Tensor], sent: Tensor, received: list[Tensor], weights: list[float]
     ) -> list[Tensor]:
-        rows = self.replica.layout.unstack(params)
-        sizes = [row.numel() for row in rows.values()]
-        # One parameter at a time, so that the intermediate values stay in the CPU's cache.
-        for name, own, *others in zip(rows, *(x.split(sizes) for x in (sent, *received)), strict=True):
+        stacks, mixed = self._drop_padding(params), []
+        parts = (x.split([stack.numel() for stack in stacks]) for x in (sent, *received))
+        for padded, x, own, *others in zip(params, stacks, *parts, strict=True):
             for other, weight in zip(others, weights, strict=True):
-                rows[name] = (other - own).mul_(weight).view(rows[name].shape).add_(rows[name])
-        return self.replica.layout.stack(rows)
+                x = (other - own).mul_(weight).view(x.shape).add_(x)
+            mixed.append(x if len(x) == len(padded) else torch.cat([x, torch.zeros_like(padded[len(x) :])]))
+        return mixed
+
+    def _drop_padding(self, params: list[Tensor]) -> list[Tensor]:
+        """Return the stacks of parameter shards without the all-zero entries that pad them."""
+        return [x[: len(a.stack.names)] for a, x in zip(self.replica.layout.assignments, params, strict=True)]
 
     def replica_index(self, worker: Worker) -> int:
         assert worker.index is not None, "gossip does not support stacked cohorts"
