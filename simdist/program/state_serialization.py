@@ -78,10 +78,13 @@ def find_device(state: Any) -> torch.device:
 
 def copy_containers(state: Any) -> Any:
     """Copy the containers of a nested state, sharing its tensors with the original."""
+    if not isinstance(state, (dict, list, tuple)):
+        return state
     if isinstance(state, dict):
         result = copy(state)
         for key, item in state.items():
-            result[key] = copy_containers(item)
+            if type(item) is not Tensor:
+                result[key] = copy_containers(item)
         return result
     if _fields(state) is not None:
         return type(state)(*map(copy_containers, state))

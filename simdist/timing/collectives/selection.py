@@ -45,6 +45,7 @@ class AlgorithmSelector:
         self._shapes = LazyAxisTable(partial(_list_shapes, network, self.groups))
         self._chosen: dict[tuple[str, str, int, int], tuple[Plan, ...]] = {}
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
+        self._tails: dict[tuple[str, str, int, int], tuple[Route | None, ...]] = {}
 
     def select_plans(self, axis: str, op: str, payload_bytes: int, root: int = 0) -> tuple[Plan, ...]:
         """Return the algorithm that each process group of a mesh axis uses for a collective, in group order."""
@@ -96,6 +97,12 @@ class AlgorithmSelector:
         Both are stored in a route without links; the latency runs from the last byte leaving to the end of the
         collective. The entry is None for a group whose algorithm is timed round by round.
         """
+        key = (axis, op, payload_bytes, root)
+        if key not in self._tails:
+            self._tails[key] = self._compute_tails(*key)
+        return self._tails[key]
+
+    def _compute_tails(self, axis: str, op: str, payload_bytes: int, root: int) -> tuple[Route | None, ...]:
         plans = self.select_plans(axis, op, payload_bytes, root)
         tails: list[Route | None] = [None] * len(plans)
         for plan in dict.fromkeys(plans):
