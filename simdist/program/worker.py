@@ -336,7 +336,7 @@ class Worker:
 
 def _validate_peer(worker: Any, tag: Any) -> int:
     """Validate a message's peer and tag, and return the peer as an ``int``. NumPy integers are accepted."""
-    if not (isinstance(worker, SupportsIndex) and isinstance(tag, str)):
+    if not (isinstance(worker, (int, SupportsIndex)) and isinstance(tag, str)):
         raise ProgramError(f"got a message with worker {worker!r} and tag {tag!r}; expected an integer and a string")
     return int(worker)
 
