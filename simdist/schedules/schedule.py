@@ -28,7 +28,7 @@ class Schedule(Settings, ABC):
     Feature               uniform       timeless only  neither
     ===================== ============= ============== ============================
     Execution order       lockstep      any            by simulated time
-    Stacked engine        yes           no             no
+    Stacked engine        yes           gradients only no
     Dry-run estimate      one worker    every worker   no
     Overlap profiles      yes           yes            no
     Retiming              yes           yes            no (results would change)

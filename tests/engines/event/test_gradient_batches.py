@@ -85,3 +85,13 @@ def test_resume_on_the_other_engine(tmp_path: Path, first: str, second: str) -> 
     whole = train(tmp_path / "whole", {"name": first, "threads": 1}, checkpoint={"every": 1, "keep": 9})
     resume(cut := cut_after(whole, tmp_path / "cut", 1), changes={"engine.name": second}, progress=False)
     assert_close(cut, whole)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+def test_stacked_actors_agree_with_inline_and_resume_exactly(tmp_path: Path) -> None:
+    engine = {"name": "ray", "actors": 2, "block": "stacked"}
+    whole = train(tmp_path / "whole", engine, checkpoint={"every": 1, "keep": 9})
+    assert_close(whole, train(tmp_path / "inline", {"name": "inline"}))
+    resume(cut := cut_after(whole, tmp_path / "cut", 1), {}, progress=False)
+    assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
