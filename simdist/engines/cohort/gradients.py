@@ -177,7 +177,9 @@ class WorkerGradients:
         dims: dict[str, int | None] = {}
         for name, x in self._params.items():
             trainable = self.objective.requires_grad(name)
-            if x.shape[0] * x.shape[1] > 1:
+            if workers == range(self._mesh.workers) and x.shape[0] * x.shape[1] == len(workers):
+                value, dims[name] = x.flatten(0, 1).contiguous(), 0
+            elif x.shape[0] * x.shape[1] > 1:
                 value, dims[name] = torch.stack([self._at(x, worker) for worker in workers]), 0
             elif trainable or stacked_loss is not None:
                 value, dims[name] = x[0].expand(len(workers), *x.shape[2:]), 0
