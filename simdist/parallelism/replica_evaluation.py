@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -14,7 +13,6 @@ from simdist.parallelism.replica_statistics import average_buffers
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
-from simdist.program.objective import StackedLossFn
 from simdist.program.offers import uniform
 from simdist.program.program import Report
 
@@ -36,9 +34,8 @@ class ReplicaEvaluation:
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
         buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
         buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
-        stacked_loss = self.job.stacked_loss if worker.index is None else None
-        judge = task.judge if stacked_loss is None else partial(_evaluate_as_one_worker, stacked_loss)
-        losses: Tensor = await world.sum(worker.ops.evaluate(judge, params, buffers, task.validation))
+        ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
+        losses: Tensor = await world.sum(ops.evaluate(task.judge, params, buffers, task.validation))
         return losses.mean(-1)
 
     @uniform
@@ -101,8 +98,3 @@ class ReplicaEvaluation:
         for unit in self.layout.units:
             full |= await self.layout.gather(unit, local, measuring)
         return full
-
-
-def _evaluate_as_one_worker(loss: StackedLossFn, params: Values, buffers: Values, batch: tuple[Tensor, ...]) -> Tensor:
-    """Return the scalar loss of one batch. A model that has a stacked loss has no buffers."""
-    return loss({name: x[None] for name, x in params.items()}, tuple(x[None] for x in batch))[0]

@@ -30,7 +30,7 @@ from simdist.program.transfer_labels import Wire, cached_label
 if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to import torch.
     from torch import Tensor
 
-    from simdist.program.objective import Objective, Params, ValidationFn
+    from simdist.program.objective import Objective, Params, StackedLossFn, ValidationFn
 
 T = TypeVar("T")
 PackFn: TypeAlias = "Callable[[Params], Tensor]"
@@ -104,6 +104,10 @@ class WorkerOps(ABC):
         Args:
             buffers: Model buffers, identical on all workers.
         """
+
+    def with_stacked_loss(self, loss: StackedLossFn | None) -> WorkerOps:
+        """Return operations whose :meth:`evaluate` may compute several batches at once with ``loss``, if given."""
+        return self
 
     @abstractmethod
     def alone(self) -> WorkerOps:

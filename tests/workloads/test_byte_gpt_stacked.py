@@ -13,7 +13,7 @@ from simdist.workloads.byte_gpt import ByteGPTTask
 from simdist.workloads.byte_gpt_stacked import StackedByteGPTLoss
 
 CPU = torch.device("cpu")
-SHAPE = {"width": 12, "depth": 2, "heads": 2, "context": 5, "batch": 2, "hidden": 7, "validation_batches": 2}
+SHAPE = {"width": 12, "depth": 2, "heads": 2, "context": 5, "batch": 2, "hidden": 7, "validation_batches": 3}
 
 
 @pytest.mark.parametrize("workers", [1, 3])
@@ -64,8 +64,9 @@ def test_only_the_stacked_engine_uses_it_and_agrees_with_inline(monkeypatch):
             return outcome.report, running.parameters()
 
     monkeypatch.setattr(StackedByteGPTLoss, "__call__", call)
+    monkeypatch.setattr("simdist.engines.cohort.stacked.VALIDATION_ELEMENTS", 2 * 8 * 6)
     expected = train(name="inline")
     assert not calls
     torch.testing.assert_close(train(name="stacked", chunk=2), expected, rtol=0, atol=1e-8)
-    # Two micro-batches for each chunk of workers, then two validation batches.
-    assert calls == [2, 2, 1, 1, 1, 1]
+    # Two micro-batches for each chunk of workers, then three validation batches in two passes.
+    assert calls == [2, 2, 1, 1, 2, 1]

@@ -7,6 +7,7 @@ same value, so work that every worker would repeat is done only once.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from dataclasses import replace
 from typing import Any
 
@@ -31,7 +32,7 @@ from simdist.engines.lockstep import Resolver, group_by_phase
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import Axis, Mesh, MeshShape, Worker
-from simdist.program.objective import Objective, Params, ValidationFn
+from simdist.program.objective import Objective, Params, StackedLossFn, ValidationFn
 from simdist.program.requests import (
     AllGather,
     AllToAll,
@@ -43,6 +44,8 @@ from simdist.program.requests import (
 from simdist.program.worker import WorkerOps
 
 LEADING_DIMS = {"replicas": 0, "shards": 1}
+#: Input elements, such as tokens, per validation pass. Smaller passes spend much of their time dispatching operators.
+VALIDATION_ELEMENTS = 2560
 
 
 class StackedResolver(Resolver):
@@ -152,6 +155,7 @@ class StackedOps(WorkerOps):
         self.sizes = ChunkSizer(chunk)
         #: Rank of the cohort's first worker on each axis.
         self.places = dict.fromkeys(("replicas", "shards", "workers"), 0)
+        self._stacked_loss: StackedLossFn | None = None
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         values = torch.stack([make(worker) for worker in range(self.mesh.workers)])
@@ -180,6 +184,11 @@ class StackedOps(WorkerOps):
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         return self._in_the_first(judge, params, buffers, batches, range(len(batches)))
 
+    def with_stacked_loss(self, loss: StackedLossFn | None) -> StackedOps:
+        ops = copy(self)
+        ops._stacked_loss = loss
+        return ops
+
     def _in_the_first(
         self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any], mine: Iterable[int]
     ) -> Tensor:
@@ -187,7 +196,10 @@ class StackedOps(WorkerOps):
 
         Summing over workers then gives the losses without rounding.
         """
-        losses = evaluate_batches(judge, self.plain(params), self.plain(buffers), batches, mine)
+        if self._stacked_loss is None:
+            losses = evaluate_batches(judge, self.plain(params), self.plain(buffers), batches, mine)
+        else:
+            losses = _evaluate_in_chunks(self._stacked_loss, self.plain(params), batches, list(mine))
         grid = losses.new_zeros((self.mesh.replicas, self.mesh.shards, len(losses)))
         grid[0, 0] = losses
         return grid
@@ -197,6 +209,18 @@ class StackedOps(WorkerOps):
 
     def realize(self, x: Any) -> Tensor:
         return x.realize() if isinstance(x, DeferredValue) else x
+
+
+def _evaluate_in_chunks(loss: StackedLossFn, params: Params, batches: Sequence[Any], mine: list[int]) -> Tensor:
+    """Return the same as :func:`evaluate_batches`, with several equally shaped batches in each call of ``loss``."""
+    losses = next(iter(params.values())).new_zeros(len(batches), dtype=torch.float64)
+    step = max(1, VALIDATION_ELEMENTS // sum(x.numel() for x in batches[0]))
+    with torch.no_grad():
+        for first in range(0, len(mine), step):
+            chunk = mine[first : first + step]
+            data = tuple(torch.stack(parts) for parts in zip(*(batches[i] for i in chunk), strict=True))
+            losses[chunk] = loss({name: x.expand(len(chunk), *x.shape) for name, x in params.items()}, data).double()
+    return losses
 
 
 def make_cohort_worker(mesh: MeshShape, seed: int, chunk: int | None = None) -> Worker:
