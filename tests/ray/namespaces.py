@@ -23,6 +23,14 @@ from tests.ray.private_home import make_private_home
 PORT = 6379
 ROOT = Path(__file__).parents[2]
 
+#: The ``ray`` command for nodes other than the head, which start seconds sooner without their monitoring processes.
+LEAN_RAY = """
+from ray.scripts.scripts import main
+from simdist.ray.monitoring import skip_monitoring
+with skip_monitoring():
+    main()
+"""
+
 #: Skips a test unless network namespaces can be created.
 needs_root = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2 for network namespaces"
@@ -57,16 +65,18 @@ class Host:
             text=True,
         )
 
-    def simdist(self, *arguments: str, cwd: Path) -> subprocess.Popen[str]:
-        """Start a simdist command on this host."""
-        return self.begin(sys.executable, "-m", "simdist", *arguments, cwd=cwd)
+    def simdist(self, *arguments: str, cwd: Path, before: str = "") -> subprocess.Popen[str]:
+        """Start a simdist command on this host, in a process that first runs the Python code ``before``."""
+        program = ("-c", f"{before}\nfrom simdist.__main__ import main\nmain()") if before else ("-m", "simdist")
+        return self.begin(sys.executable, *program, *arguments, cwd=cwd)
 
     def ray(self, *arguments: str, cpus: int = 1, **environment: str) -> None:
         """Start a Ray node on this host and wait until ``ray start`` succeeds."""
-        ray = str(Path(sys.executable).with_name("ray"))
+        script = str(Path(sys.executable).with_name("ray"))
+        ray = (script,) if "--head" in arguments else (sys.executable, "-c", LEAN_RAY)
         own = ("--node-ip-address", self.address, "--num-cpus", str(cpus), "--object-store-memory", str(100 * 2**20))
         environment["HOME"] = make_private_home(self.folder)
-        starting = self.begin(ray, "start", *arguments, *own, "--disable-usage-stats", cwd=self.folder, **environment)
+        starting = self.begin(*ray, "start", *arguments, *own, "--disable-usage-stats", cwd=self.folder, **environment)
         said = self.folder / "said.txt"
         said.write_text(starting.communicate(timeout=300)[0])
         assert starting.returncode == 0, said.read_text()
@@ -108,7 +118,12 @@ class Host:
             time.sleep(0.2)
 
 
-QUIET = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "120", "RAY_AUTH_MODE": "disabled"}
+QUIET = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_raylet_start_wait_time_s": "120",
+    "RAY_AUTH_MODE": "disabled",
+    "RAY_health_check_period_ms": "1000",  # notice a killed node after 5 s instead of 15 s
+}
 
 
 @contextmanager

@@ -106,12 +106,12 @@ def head(request: pytest.FixtureRequest) -> Iterator[Host]:
         yield head
 
 
-def run(head: Host, folder: Path, actors: int) -> tuple[int, str]:
+def run(head: Host, folder: Path, actors: int, before: str = "") -> tuple[int, str]:
     """Run the scenario; return its exit status and what it said."""
     (folder / "late.yaml").write_text(SCENARIO)
     chosen = ("--set", f"engine.actors={actors}", "--set", f"mesh.replicas={actors}")
     running = head.simdist(
-        "run", "late.yaml", "--quiet", "--ray-address", f"{head.address}:{PORT}", *chosen, cwd=folder
+        "run", "late.yaml", "--quiet", "--ray-address", f"{head.address}:{PORT}", *chosen, cwd=folder, before=before
     )
     news = running.communicate(timeout=600)[0]
     return running.returncode, " ".join(news.split())
@@ -128,7 +128,9 @@ def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: 
 @pytest.mark.slow
 @needs_root
 def test_a_run_does_not_wait_for_more_nodes_than_there_can_be(head: Host, tmp_path: Path) -> None:
-    status, news = run(head, tmp_path, actors=3)
+    status, news = run(
+        head, tmp_path, actors=3, before="from simdist.ray import autoscaler; autoscaler.IDLE_SECONDS = 5"
+    )
     assert status == 2, news
-    assert f"autoscaler has {IDLE_SECONDS} s" in news
+    assert "autoscaler has 5 s" in news
     assert re.search(r"engine.actors: got 3 actors, .* \d CPUs .*autoscaler is not", news)

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import simdist
 from tests.ray.namespaces import PORT, Host, hosts, needs_root
 
 pytestmark = [pytest.mark.slow, needs_root]
@@ -35,6 +36,9 @@ HELD = """
 import time
 from pathlib import Path
 from simdist.workloads.synthetic_regression import Teacher
+from simdist.engines.ipc import socket_transport
+
+socket_transport.ACK_TIMEOUT_SECONDS = 10  # of 45
 
 
 class Held(Teacher):
@@ -54,6 +58,22 @@ class Held(Teacher):
         return task
 """
 
+#: Code for the driver that makes its actors wait 5 s instead of 60 s for a connection to each other.
+IMPATIENT = """
+from simdist.ray import engine
+
+
+class Impatient(engine.BlockActor):
+    def open_door(self, ports, loopback):
+        from simdist.engines.ipc import rendezvous
+
+        rendezvous.RENDEZVOUS_TIMEOUT_SECONDS = 5
+        return super().open_door(ports, loopback)
+
+
+engine.BlockActor = Impatient
+"""
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[list[Host]]:
@@ -65,9 +85,10 @@ def cluster() -> Iterator[list[Host]]:
         yield [head, near, old]
 
 
-def begin(head: Host, folder: Path) -> subprocess.Popen[str]:
+def begin(head: Host, folder: Path, before: str = "") -> subprocess.Popen[str]:
     (folder / "scenario.yaml").write_text(SCENARIO)
-    return head.simdist("run", "scenario.yaml", "--quiet", "--ray-address", f"{head.address}:{PORT}", cwd=folder)
+    address = f"{head.address}:{PORT}"
+    return head.simdist("run", "scenario.yaml", "--quiet", "--ray-address", address, cwd=folder, before=before)
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
@@ -130,11 +151,10 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
     head, near, old = cluster
     for one, other in ((near, old), (old, near)):
         one.drop_answers(other, "20000-20009")
-    running = begin(head, tmp_path)
-    began = _when_actors_listen(near, old)
+    running = begin(head, tmp_path, IMPATIENT)
     news = " ".join(running.communicate(timeout=600)[0].split())
-    assert time.monotonic() - began < 90, "60 s are the limit; then the actors are ended"
     assert running.returncode == 2, news
+    assert "no answer within 5 s" in news
     ways = [f"{one.address} cannot .* {other.address}, port 20000"
             for one, other in ((near, old), (old, near))]  # fmt: skip
     assert any(re.search(way, news) for way in ways), news
@@ -142,7 +162,7 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
     assert not (tmp_path / "runs" / "apart").exists()
 
     running = begin(head, tmp_path)
-    _when_actors_listen(near, old)
+    _wait_until_actors_listen(near, old)
     running.send_signal(signal.SIGTERM)
     news = running.communicate(timeout=100)[0]
     assert running.returncode == 130, news
@@ -152,7 +172,7 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
 def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(cluster: list[Host], tmp_path: Path) -> None:
     head, near, _ = cluster
     inline = SCENARIO.replace("{name: ray, actors: 2, ports: 20000-20009}", "{name: inline}")
-    (tmp_path / "scenario.yaml").write_text(inline.replace("steps: 2", "steps: 1000"))
+    (tmp_path / "scenario.yaml").write_text(inline.replace("steps: 2", "steps: 400"))
     sweep = ("sweep", "scenario.yaml", "--over", "seed=0,1", "--quiet", "--out", "points")
     running = head.simdist(*sweep, "--ray-address", f"{head.address}:{PORT}", cwd=tmp_path)
     deadline = time.monotonic() + 300
@@ -202,9 +222,7 @@ def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: l
     news = again.communicate(timeout=600)[0]
     assert again.returncode == 0, news
     assert "resuming after step" in news
-    inline = near.simdist("run", "inline.yaml", "--quiet", "--out", "inline", cwd=tmp_path)
-    news = inline.communicate(timeout=600)[0]
-    assert inline.returncode == 0, news
+    simdist.run(tmp_path / "inline.yaml", tmp_path / "inline", progress=False)
     summaries = [json.loads((tmp_path / each / "summary.json").read_text()) for each in ("runs/apart", "inline")]
     for key in ("params_sha256", "ledger_sha256", "steps"):
         assert summaries[0][key] == summaries[1][key]
@@ -235,12 +253,12 @@ def _line_with(words: str, running: subprocess.Popen[str], seconds: float) -> st
     return found
 
 
-def _when_actors_listen(*on: Host) -> float:
-    """Wait until the actors on some hosts take connections; return when that was."""
+def _wait_until_actors_listen(*on: Host) -> None:
+    """Wait until the actors on some hosts take connections."""
     deadline = time.monotonic() + 300
     while True:
         tables = [subprocess.check_output(["ip", "netns", "exec", host.name, "cat", "/proc/net/tcp"]) for host in on]
         if all(b":4E20 00000000:0000 0A" in table for table in tables):  # port 20000, listening
-            return time.monotonic()
+            return
         assert time.monotonic() < deadline
         time.sleep(0.2)
