@@ -18,6 +18,7 @@ from simdist.errors import InputError
 from simdist.ray import file_transfer as ray_travel
 from simdist.ray import tasks as ray_tasks
 from simdist.ray.cluster import keep_connected
+from simdist.ray.embedded import stop_embedded
 from simdist.ray.file_transfer import FolderReceiver, list_transfer_files
 from simdist.ray.tasks import FolderJob, _RunningCall, run_folder_jobs
 from tests.ray import shared
@@ -29,6 +30,7 @@ pytestmark = pytest.mark.usefixtures("cluster")
 def cluster() -> Iterator[None]:
     """An embedded Ray as a shell's background job starts it: with Ctrl-C ignored, by way of which Ray ends tasks."""
     shared.end()
+    stop_embedded()  # workers inherit the ignored signal from a new fork server
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     with keep_connected(None, 4):
         signal.signal(signal.SIGINT, before)

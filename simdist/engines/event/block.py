@@ -2,8 +2,8 @@
 
 Tensors stay in the block that created them. For each transfer the block returns a tensor-free record for the timing
 simulation and a *parcel*, an opaque reference to the encoded payload. The event loop later passes that reference to the
-receiving workers. In a single process the reference is the payload itself; between Ray actors it is an object
-reference, so tensors never pass through the driver.
+receiving workers. In a single process the reference is the payload itself; between Ray actors it is the serialized
+payload or, if that is large, an object reference, so large tensors never pass through the driver.
 """
 
 from __future__ import annotations
