@@ -10,8 +10,11 @@ import hashlib
 import heapq
 import math
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING, Literal, TypeAlias
+
+from simdist.network.hub_routes import CostedPath, HubRoutes
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -75,6 +78,11 @@ class _Destination:
                 if self._relax(far, cost + link_cost) and far in source_links:
                     self._relax(node, cost + link_cost + source_links[far])
             bound = min(bound, self._cost.get(node, math.inf))
+
+    def find_first_path(self, node: int) -> CostedPath:
+        """Return the cost and the nodes of the first shortest path from ``node``."""
+        self.resolve(node)
+        return (self._cost[node], tuple(self.path(node, 0))) if node in self._cost else (math.inf, ())
 
     def _relax(self, node: int, cost: int) -> bool:
         """Record a path cost for a node if it improves on the best known one, and return whether it did."""
@@ -170,7 +178,7 @@ class RouteFinder:
         """
         path = self.path(source, target)
         hops = list(pairwise(path))
-        return tuple(self._links[hop] for hop in hops), math.fsum(self._latency[hop] for hop in hops)
+        return tuple(map(self._links.__getitem__, hops)), math.fsum(map(self._latency.__getitem__, hops))
 
     def path(self, source: str, target: str) -> tuple[str, ...]:
         """Return the nodes on the route from ``source`` to ``target``, including both."""
@@ -181,7 +189,7 @@ class RouteFinder:
         first, last = self._gateway.get(start, start), self._gateway.get(goal, goal)
         middle = self._between(first, last, f"{self._seed} {source} {target}")
         whole = [start] * (first != start) + middle + [goal] * (last != goal)
-        return tuple(self._names[node] for node in whole)
+        return tuple([self._names[node] for node in whole])
 
     def find_access_link(self, node: str) -> tuple[str, int, int, float, float] | None:
         """Return (neighbor, uplink, downlink, up latency, down latency) for a node with one neighbor, else None.
@@ -205,14 +213,23 @@ class RouteFinder:
         }
         return {node: neighbor for node, neighbor in leaves.items() if neighbor not in leaves}
 
+    @cached_property
+    def _hub_routes(self) -> HubRoutes:
+        return HubRoutes(
+            self._leaving, self._entering, lambda node, hub: self._get_destination(hub).find_first_path(node)
+        )
+
+    def _get_destination(self, node: int) -> _Destination:
+        if node not in self._destinations:
+            self._destinations[node] = _Destination(node, self._entering, self._leaving, self._min_two_hop_cost)
+        return self._destinations[node]
+
     def _between(self, first: int, last: int, pair: str) -> list[int]:
         if first == last:  # Both hosts are on one switch; skip searching its many neighbors.
             return [first]
-        destination = self._destinations.get(last)
-        if destination is None:
-            destination = self._destinations[last] = _Destination(
-                last, self._entering, self._leaving, self._min_two_hop_cost
-            )
+        if self._policy == "shortest" and (path := self._hub_routes.find_path(first, last)) is not None:
+            return list(path)
+        destination = self._get_destination(last)
         destination.resolve(first)
         number = _hash_to_index(pair, destination.count_paths(first)) if self._policy == "ecmp" else 0
         return destination.path(first, number)

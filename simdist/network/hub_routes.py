@@ -1,0 +1,91 @@
+"""Routes through *hubs*: the few switches of a network that have very many neighbors, such as its rail switches.
+
+A search toward one destination that crosses a hub visits all of its neighbors, so routing to every host would take
+quadratic time. But if removing the hubs separates two nodes, every path between them passes through a hub, and the
+shortest one joins two paths that need only one search per hub and direction.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Sequence
+from operator import add
+from typing import TypeAlias
+
+#: A node is a hub if links from at least this many nodes lead to it.
+MIN_HUB_DEGREE = 32
+#: Every route compares all hubs, so networks with more of them are searched directly.
+MAX_HUBS = 16
+
+#: For each node, the (neighbor, cost) of its links in one direction.
+Adjacency: TypeAlias = "Sequence[Sequence[tuple[int, int]]]"
+#: The cost of the first shortest path in graph node order, and its nodes. The cost is infinite if there is no path.
+CostedPath: TypeAlias = "tuple[float, tuple[int, ...]]"
+_NO_PATH: CostedPath = math.inf, ()
+
+
+class HubRoutes:
+    """Finder of the first shortest paths, in graph node order, between nodes that only hubs connect.
+
+    Args:
+        search: returns the first shortest path from a node to a hub.
+    """
+
+    def __init__(self, leaving: Adjacency, entering: Adjacency, search: Callable[[int, int], CostedPath]) -> None:
+        hubs = [node for node, steps in enumerate(entering) if len(steps) >= MIN_HUB_DEGREE]
+        self._hubs = hubs if len(hubs) <= MAX_HUBS else []
+        self._search = search
+        self._region = _label_regions(leaving, self._hubs) if self._hubs else []
+        self._trees = [_search_from(hub, leaving) for hub in self._hubs]
+        #: By node, the costs and the paths to each hub, and from each hub.
+        self._to_hubs: dict[int, tuple[Sequence[float], Sequence[tuple[int, ...]]]] = {}
+        self._from_hubs: dict[int, tuple[Sequence[float], Sequence[tuple[int, ...]]]] = {}
+
+    def find_path(self, source: int, target: int) -> tuple[int, ...] | None:
+        """Return the nodes of the first shortest path, or None if the nodes may be connected without a hub."""
+        if not self._hubs or self._region[source] == self._region[target]:
+            return None
+        if source not in self._to_hubs:
+            self._to_hubs[source] = _unzip([self._search(source, hub) for hub in self._hubs])
+        if target not in self._from_hubs:
+            self._from_hubs[target] = _unzip([tree.get(target, _NO_PATH) for tree in self._trees])
+        (head_costs, heads), (tail_costs, tails) = self._to_hubs[source], self._from_hubs[target]
+        costs = list(map(add, head_costs, tail_costs))
+        least = min(costs)
+        return min([heads[hub] + tails[hub][1:] for hub, cost in enumerate(costs) if cost == least])
+
+
+def _unzip(paths: Sequence[CostedPath]) -> tuple[Sequence[float], Sequence[tuple[int, ...]]]:
+    return [cost for cost, _ in paths], [nodes for _, nodes in paths]
+
+
+def _search_from(hub: int, leaving: Adjacency) -> dict[int, CostedPath]:
+    """Return the first shortest path from ``hub`` to each reachable node (Dijkstra's algorithm)."""
+    found: dict[int, CostedPath] = {}
+    queue: list[CostedPath] = [(0, (hub,))]
+    while queue:
+        cost, path = entry = heapq.heappop(queue)
+        if path[-1] not in found:
+            found[path[-1]] = entry
+            for near, link_cost in leaving[path[-1]]:
+                if near not in found:
+                    heapq.heappush(queue, (cost + link_cost, (*path, near)))
+    return found
+
+
+def _label_regions(leaving: Adjacency, hubs: Sequence[int]) -> list[int]:
+    """Label the weakly connected components that remain without the hubs' links (union-find)."""
+    parent = list(range(len(leaving)))
+
+    def find_root(node: int) -> int:
+        while parent[node] != node:
+            parent[node] = parent[parent[node]]
+            node = parent[node]
+        return node
+
+    for node, steps in enumerate(leaving):
+        for near, _ in () if node in hubs else steps:
+            if near not in hubs:
+                parent[find_root(near)] = find_root(node)
+    return list(map(find_root, range(len(leaving))))
