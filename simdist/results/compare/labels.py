@@ -142,6 +142,8 @@ def format_setting(key: str, value: Any) -> str:
     if leaf == "rank_fraction" and isinstance(value, float | int) and value > 0:
         parts = 1 / value
         return f"rank d/{parts:g}" if abs(parts - round(parts)) < 1e-9 else f"rank {value:g} d"
+    if key == "schedule.every" and value == 1:
+        return "every step"
     return _PHRASES.get(key, title + " {}").format(_format_value(key, value))
 
 
