@@ -78,12 +78,18 @@ def _adapts_model(scenario: Mapping[str, Any]) -> bool:
     return isinstance(workload, Mapping) and (workload.get("name") == "transformers" or bool(workload.get("split")))
 
 
+def _stacks_workers(scenario: Mapping[str, Any]) -> bool:
+    engine = scenario.get("engine")
+    return isinstance(engine, Mapping) and engine.get("block" if engine.get("name") == "ray" else "name") == "stacked"
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
     Correction(3, "SVD-based updates keep small singular values", _uses_svd),
     Correction(3, "norms sent as fp16 or quantized statistics stay in range", _sends_norms_in_narrow_range),
     Correction(3, "transformers models use their own loss, and fused weights split by layout", _adapts_model),
+    Correction(3, "stacked workers use other kernels, which round differently", _stacks_workers),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

@@ -10,7 +10,7 @@ import pytest
 
 import simdist
 from simdist.compat.folder_format import FORMAT_VERSION, infer_format
-from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision
+from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
 from simdist.results.compare.comparison import compare
 from simdist.results.reporting.headline import state_conclusion
 from tests.compat.make_folders import COMMANDS, FIXTURES, STUDY, write_inputs
@@ -185,3 +185,11 @@ def test_new_folders_record_format_and_revision(cli):
     for file in ("new/environment.json", "moved/bandwidth=1Mbit-s/summary.json"):
         stored = json.loads(Path(file).read_text())
         assert (stored["format_version"], stored["numerics_revision"]) == (FORMAT_VERSION, NUMERICS_REVISION)
+
+
+@pytest.mark.parametrize(
+    ("name", "block", "affected"),
+    [("stacked", "inline", True), ("ray", "stacked", True), ("ray", "inline", False), ("inline", "stacked", False)],
+)
+def test_only_stacked_workers_round_differently_from_the_second_release(name, block, affected):
+    assert bool(list_corrections({"engine": {"name": name, "block": block}}, REVISIONS["2592e72"])) == affected
