@@ -162,7 +162,8 @@ def _find_chains(costs: TimedGraph) -> dict[int, int]:
     ancestors: list[int] = []  # bit masks of task indices
     for earlier in costs.graph.dependencies:
         ancestors.append(reduce(or_, (ancestors[number] | 1 << number for number in earlier), 0))
-    chains, last, before_all_later = {}, -1, -1
+    chains: dict[int, int] = {}
+    last = before_all_later = -1
     for number in reversed(range(len(ancestors))):
         if not (costs.computes[number] and ancestors[number] == (1 << number) - 1 and before_all_later >> number & 1):
             last = -1
