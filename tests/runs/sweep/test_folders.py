@@ -216,11 +216,11 @@ def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: 
 
     made = []
 
-    def interrupted(scenario: Any) -> Any:
+    def interrupted(scenario: Any, simulators: Any) -> Any:
         if made:
             raise KeyboardInterrupt
         made.append(scenario)
-        return core.plan(scenario)
+        return core.plan(scenario, simulators)
 
     real = plan_command.planner
     monkeypatch.setattr(plan_command, "planner", lambda scenarios: interrupted)
