@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
+from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.signals import DeferredInterrupt
 from simdist.results.io.operation_log import write_program
 from simdist.runs.auto_recovery import retry_on_worker_loss
@@ -33,7 +35,9 @@ def run_events(session: Session, ray_address: str | None) -> tuple[dict[str, tor
     saver = RunCheckpointer(session.recorder.folder, session.scenario, session.log, session.publish)
     session.last_saved = lambda: saver.step
     interruption = DeferredInterrupt(session.log)
-    return retry_on_worker_loss(session, lambda: _run(session, saver, interruption, ray_address), "the last checkpoint")
+    attempt = partial(_run, session, saver, interruption, ray_address)
+    with retain_freed_memory(session.scenario.engine.stacked):
+        return retry_on_worker_loss(session, attempt, "the last checkpoint")
 
 
 def _run(
