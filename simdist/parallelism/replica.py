@@ -68,11 +68,15 @@ class Replica(ReplicaEvaluation):
         self.constants = job.task.constants()
         #: Trainable parameters that forward also modifies in place, such as a clamped temperature.
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
+        #: The full initial parameters, which the workers of a process share until the first of them trains.
+        self._initial: Values | None = None
 
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
         """Return the worker's initial state."""
-        local = self.layout.shard(self.job.task.initial(), worker)
+        if self._initial is None:
+            self._initial = self.job.task.initial()
+        local = self.layout.shard(self._initial, worker)
         params = self.layout.stack(local)
         rules = [
             a.rule.init(a.stack, x, a.worker(worker)) for a, x in zip(self.layout.assignments, params, strict=True)
@@ -80,7 +84,7 @@ class Replica(ReplicaEvaluation):
         moving = [piece.name for piece in self.bounded]
         return WorkerState(
             params,
-            {name: local[name] for name in self.layout.still},
+            {name: local[name].clone() for name in self.layout.still},
             rules,
             self.reduction.init(worker, local),
             {name: worker.ops.alike(x) for name, x in self.job.task.buffers().items() if name not in moving},
@@ -97,7 +101,7 @@ class Replica(ReplicaEvaluation):
         data_shard: int | None = None,
     ) -> tuple[WorkerState, Report]:
         """Run one training step, without validation, and report the mean training loss before the update."""
-        job = self.job
+        job, self._initial = self.job, None
         local = self.local(state, state.params)
         reduced: Values = {}
         losses = []

@@ -13,6 +13,7 @@ from simdist.results.io.run_reader import read_run
 from simdist.runs.resume import resume
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
+from simdist.workloads.synthetic_regression import TeacherTask
 
 STACKED = {"name": "stacked", "chunk": 3, "threads": 1}
 
@@ -95,3 +96,11 @@ def test_stacked_actors_agree_with_inline_and_resume_exactly(tmp_path: Path) -> 
     assert_close(whole, train(tmp_path / "inline", {"name": "inline"}))
     resume(cut := cut_after(whole, tmp_path / "cut", 1), {}, progress=False)
     assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
+
+
+@pytest.mark.parametrize("schedule", ["gossip", "every_step"])
+def test_workers_of_a_process_draw_the_initial_parameters_once(tmp_path, monkeypatch, schedule):
+    draws, initial = [], TeacherTask.initial
+    monkeypatch.setattr(TeacherTask, "initial", lambda task: draws.append(task) or initial(task))
+    train(tmp_path, {"name": "inline"}, schedule={"name": schedule}, steps=1)
+    assert 0 < len(draws) < 8
