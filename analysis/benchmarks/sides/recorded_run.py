@@ -17,7 +17,9 @@ def main(steps: str) -> None:
     shutil.rmtree(run, ignore_errors=True)
     scenario = "scenarios/bandwidth_vs_convergence.py"
     options = ("--engine", "stacked", "--set", f"steps={steps}", "--out", str(run), "--quiet")
-    subprocess.run([sys.executable, "-m", "simdist", "run", scenario, *options], check=True)
+    # The batch size changes only the recorded FLOPs, not the work of retiming.
+    cheaper = ("--set", "workload.batch=1", "--set", "workload.validation_batches=1")
+    subprocess.run([sys.executable, "-m", "simdist", "run", scenario, *options, *cheaper], check=True)
     print(json.dumps({"arguments": [str(run)]}))
 
 
