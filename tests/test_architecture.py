@@ -131,6 +131,7 @@ WALL_TIME = (
 #: the only file that suspends, and the files that may call it; everything else asks through its mesh and worker
 SUSPENDS = "simdist/program/suspend.py"
 MAY_ASK = (
+    "simdist/program/concurrency.py",
     "simdist/program/nonblocking.py",
     "simdist/program/offers.py",
     "simdist/program/mesh.py",

@@ -49,7 +49,7 @@ class CollectiveOp:
 
     Attributes:
         op: ``all_reduce``, ``all_gather``, ``reduce_scatter``, ``all_to_all`` or ``broadcast``.
-        axis: ``replicas``, ``shards`` or ``workers``.
+        axis: a mesh axis, such as ``replicas`` or ``shards``, or a subgroup.
         purpose: ``param_gather``, ``grad_reduce``, ``optimizer``, ``outer_sync``, ...
         tensor: human-readable name of the data.
         codec: name of the codec that encoded the payload.
@@ -105,6 +105,7 @@ class SendOp:
     """A point-to-point send. If ``wait`` is true, the sender blocks until the message arrives.
 
     ``encode`` is the sender's computation that produces the payload, and ``decode`` the receiver's that recovers it.
+    A ``queued`` message leaves after the earlier queued ones with the same receiver and tag.
     """
 
     to: int
@@ -116,6 +117,7 @@ class SendOp:
     wait: bool
     encode: ComputeOp | None = None
     decode: ComputeOp | None = None
+    queued: bool = False
 
 
 @dataclass(frozen=True)

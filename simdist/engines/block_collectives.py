@@ -307,7 +307,7 @@ class LocalGroups:
         self._by: dict[str, list[dict[int, int]]] = {}
         for axis in ("replicas", "shards", "workers"):
             # All blocks must use the same group order, because exchanged tensors are identified only by position.
-            members = sorted({mesh.group(axis, worker) for worker in local}, key=lambda group: group.start)
+            members = sorted({mesh.group(axis, worker) for worker in local}, key=lambda group: group[0])
             self._groups[axis] = [BlockGroup(group, local, blocks, me) for group in members]
             self._by[axis] = [
                 {mesh.place(axis, worker): worker - local[0] for worker in group if worker in local}

@@ -96,4 +96,5 @@ def send_op(request: Send, codec: Codec | None, payload: int) -> SendOp:
         request.wait,
         coding_op(costs[0], "encode", label.tensor, codec_label),
         coding_op(costs[1], "decode", label.tensor, codec_label),
+        request.queued,
     )

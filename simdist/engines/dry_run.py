@@ -78,6 +78,11 @@ class MetaOps(SingleWorkerOps):
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
         return torch.empty(max(1, len(batches)), device=META)
 
+    def renumber(self, index: int, count: int) -> MetaOps:
+        ops = MetaOps(index)
+        ops.offers_uniform_calls = self.offers_uniform_calls
+        return ops
+
     def alone(self) -> MetaOps:
         return self
 

@@ -91,6 +91,11 @@ class InlineOps(SingleWorkerOps):
         ops._evaluation_share = rank, count
         return ops
 
+    def renumber(self, index: int, count: int) -> InlineOps:
+        ops = self.split_evaluation(index, count)
+        ops.index, ops.count = index, count
+        return ops
+
     def alone(self) -> InlineOps:
         return InlineOps(0, 1)
 

@@ -1,11 +1,6 @@
-"""Named axes of the worker mesh and the collectives along them.
+"""The collectives along the axes of the worker mesh (see :mod:`simdist.program.mesh_shape`).
 
-The mesh is ``replicas`` x ``shards``: DDP has one shard, FSDP has one replica, and HSDP has several of both. Worker
-``w`` is replica ``w // shards``, shard ``w % shards``. A collective on an axis of size one returns its input: nothing
-is encoded, sent or recorded.
-
-A *subgroup* restricts the ``replicas`` or ``workers`` axis to some of the replicas. Its name lists them, as in
-``replicas[0,2,3]``, so a recorded collective identifies its ranks without any table of groups.
+A collective on an axis of size one returns its input: nothing is encoded, sent or recorded.
 
 Shape convention: a tensor's own dimensions come last and are always addressed by negative indices. The inline and Ray
 engines add no other dimensions. A cohort (many workers vectorized into one coroutine by the stacked engine) adds two
@@ -14,89 +9,18 @@ leading dimensions, (replicas, shards). Each has the size of its axis, or size o
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 from simdist.compute_types import GradientReadiness
 from simdist.errors import ProgramError
+from simdist.program.mesh_shape import MeshShape as MeshShape
+from simdist.program.mesh_shape import parse_axis as parse_axis
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
 from simdist.program.suspend import issue_request
 from simdist.program.transfer_labels import DIAGNOSTIC, Label, Wire, cached_label
-
-_SUBGROUP_NAME = re.compile(r"(replicas|workers)\[([0-9]+(?:,[0-9]+)*)\]")
-
-
-@lru_cache(maxsize=4096)
-def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
-    """Return the mesh axis that ``name`` refers to, and the replicas of its subgroup or None for the whole axis.
-
-    >>> parse_axis("shards"), parse_axis("replicas[0,2]")
-    (('shards', None), ('replicas', (0, 2)))
-    """
-    match = _SUBGROUP_NAME.fullmatch(name)
-    return (match[1], tuple(map(int, match[2].split(",")))) if match else (name, None)
-
-
-@dataclass(frozen=True)
-class MeshShape:
-    """The shape of a mesh of ``replicas`` x ``shards`` workers.
-
-    Worker ``w`` is replica ``w // shards`` and shard ``w % shards``.
-    """
-
-    replicas: int
-    shards: int
-
-    @property
-    def workers(self) -> int:
-        return self.replicas * self.shards
-
-    @property
-    def owners(self) -> int:
-        """Number of ranks among which an optimizer divides per-matrix work: the shards, or the replicas under DDP."""
-        return self.shards if self.shards > 1 else self.replicas
-
-    def group(self, axis: str, worker: int) -> range:
-        """Return the workers in ``worker``'s process group along ``axis``, ordered by group rank.
-
-        >>> MeshShape(2, 4).group("shards", 5), MeshShape(2, 4).group("replicas", 5)
-        (range(4, 8), range(1, 8, 4))
-        """
-        if axis == "shards":
-            first = worker - worker % self.shards
-            return range(first, first + self.shards)
-        if axis == "replicas":
-            return range(worker % self.shards, self.workers, self.shards)
-        assert axis == "workers", axis
-        return range(self.workers)
-
-    def list_members(self, axis: str, worker: int) -> Sequence[int]:
-        """Return the same as :meth:`group`, for an ``axis`` that may also be a subgroup.
-
-        >>> MeshShape(3, 2).list_members("replicas[0,2]", 5), MeshShape(3, 2).list_members("workers[0,2]", 5)
-        ([1, 5], [0, 1, 4, 5])
-        """
-        base, replicas = parse_axis(axis)
-        if replicas is None:
-            return self.group(axis, worker)
-        shards = [worker % self.shards] if base == "replicas" else range(self.shards)
-        return [replica * self.shards + shard for replica in replicas for shard in shards]
-
-    def size(self, axis: str) -> int:
-        """Return the size of each process group along ``axis``."""
-        if parse_axis(axis)[1] is not None:
-            return len(self.list_members(axis, 0))
-        return {"replicas": self.replicas, "shards": self.shards, "workers": self.workers}[axis]
-
-    def place(self, axis: str, worker: int) -> int:
-        """Return the rank of ``worker`` in its process group along ``axis``."""
-        if parse_axis(axis)[1] is not None:
-            return self.list_members(axis, worker).index(worker)
-        return {"replicas": worker // self.shards, "shards": worker % self.shards, "workers": worker}[axis]
-
 
 ChunkFn = Callable[[Any, int], Any]
 
@@ -110,7 +34,7 @@ class Axis:
     """One worker's view of a mesh axis, with the collectives of its process group.
 
     Attributes:
-        name: ``replicas``, ``shards`` or ``workers`` (the flattened mesh, in worker order), or a subgroup's name.
+        name: A key of :data:`simdist.program.mesh_shape.AXES`, or a subgroup's name.
         size: Size of the process group.
         index: This worker's group rank. None if the handle represents all ranks at once, with stacked tensors.
         label: Default label under which transfers on this axis are logged (see :meth:`Mesh.labelled`).
@@ -121,6 +45,11 @@ class Axis:
     index: int | None
     take: ChunkFn
     label: Label = NO_LABEL
+
+    @classmethod
+    def from_rank(cls, name: str, size: int, index: int, label: Label = NO_LABEL) -> Axis:
+        """Return the axis of a single worker with group rank ``index``."""
+        return cls(name, size, index, partial(_take_chunk, index, size), label)
 
     def _label(self, part: str, wire: Wire | None) -> Label:
         default = self.label
@@ -215,17 +144,22 @@ class Axis:
         return Axis(self.name, self.size, self.index, self.take, label)
 
 
+_ONE_STAGE = Axis("stages", 1, 0, lambda x, dim: x)
+
+
 @dataclass(frozen=True, eq=False)
 class Mesh:
-    """One worker's view of all mesh axes."""
+    """One worker's view of all mesh axes. In a pipeline, ``workers`` spans only the worker's own stage."""
 
     replicas: Axis
     shards: Axis
     workers: Axis
+    stages: Axis = _ONE_STAGE
 
     def labelled(self, label: Label) -> Mesh:
         """Return a copy of the mesh whose transfers are logged under ``label``."""
-        return Mesh(self.replicas.labelled(label), self.shards.labelled(label), self.workers.labelled(label))
+        stages = self.stages if self.stages.size == 1 else self.stages.labelled(label)
+        return Mesh(self.replicas.labelled(label), self.shards.labelled(label), self.workers.labelled(label), stages)
 
     def among(self, replicas: Sequence[int]) -> Mesh:
         """Return the mesh of a subgroup (see :meth:`simdist.program.worker.Worker.among`)."""
@@ -244,11 +178,10 @@ class Mesh:
         shards, place = self.workers.size // self.replicas.size, ranks.index(own)
 
         def restrict(axis: Axis, size: int, index: int) -> Axis:
-            name = f"{parse_axis(axis.name)[0]}[{members}]"
-            return Axis(name, size, index, partial(_take_chunk, index, size), axis.label)
+            return Axis.from_rank(f"{parse_axis(axis.name)[0]}[{members}]", size, index, axis.label)
 
         workers = restrict(self.workers, len(ranks) * shards, place * shards + worker % shards)
-        return Mesh(restrict(self.replicas, len(ranks), place), self.shards, workers)
+        return Mesh(restrict(self.replicas, len(ranks), place), self.shards, workers, self.stages)
 
     def alone(self) -> Mesh:
         """Return a single-worker mesh, on which every collective returns its input."""

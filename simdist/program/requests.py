@@ -19,7 +19,7 @@ class AxisLike(Protocol):
 
     @property
     def name(self) -> str:
-        """``replicas``, ``shards`` or ``workers``."""
+        """The name of the axis or subgroup, such as ``replicas``."""
 
     @property
     def size(self) -> int:
@@ -87,7 +87,7 @@ class Broadcast:
 
 @dataclass(frozen=True, eq=False)
 class Send:
-    """A point-to-point send request. With ``wait``, the sender blocks until the last byte has arrived."""
+    """A point-to-point send request. See :meth:`simdist.program.worker.Worker.send`."""
 
     to: int
     tensor: Any
@@ -95,6 +95,7 @@ class Send:
     wait: bool
     label: Label
     note: Any = None
+    queued: bool = False
 
 
 @dataclass(frozen=True, eq=False)

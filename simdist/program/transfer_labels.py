@@ -9,7 +9,9 @@ from typing import Literal, TypeAlias
 from simdist.compute_types import CodingCost
 
 #: Payload kinds. ``packed`` payloads were already encoded by the program and are sent unchanged.
-Wire: TypeAlias = Literal["params", "grads", "factors", "statistics", "vectors", "packed"]
+Wire: TypeAlias = Literal[
+    "params", "grads", "factors", "statistics", "vectors", "activations", "activation_grads", "packed"
+]
 
 
 #: Purpose of diagnostic transfers (losses, norms), which are exact and cost no bytes or simulated time.

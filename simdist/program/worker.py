@@ -3,28 +3,18 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsIndex, TypeAlias, TypeVar
 
 from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass
 from simdist.errors import ProgramError
-from simdist.program.mesh import Axis, Mesh
+from simdist.program.concurrency import together as together
+from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.nonblocking import Handle, begin_transfer
-from simdist.program.requests import (
-    Collective,
-    Compute,
-    Message,
-    Offer,
-    Receive,
-    Reduce,
-    ReduceScatter,
-    Send,
-    Sleep,
-    Wave,
-)
-from simdist.program.suspend import issue_request, issue_wave
+from simdist.program.requests import Compute, Message, Receive, Reduce, ReduceScatter, Send, Sleep
+from simdist.program.suspend import issue_request
 from simdist.program.transfer_labels import Wire, cached_label
 
 if TYPE_CHECKING:  # Code that only analyzes bytes and timing should not have to import torch.
@@ -117,6 +107,10 @@ class WorkerOps(ABC):
         """Return operations whose :meth:`gradients` use the batches of worker ``index``."""
         raise ProgramError("this engine cannot reassign batches; expected a schedule with uniform = False")
 
+    def renumber(self, index: int, count: int) -> WorkerOps:
+        """Return the operations of worker ``index`` among ``count`` (see :meth:`Worker.within_stage`)."""
+        raise ProgramError("this engine cannot run pipeline stages; expected workers that are not in lockstep")
+
     def split_evaluation(self, rank: int, count: int) -> WorkerOps:
         """Return operations whose :meth:`evaluate` takes share ``rank`` of ``count`` (see :meth:`Worker.among`)."""
         return self
@@ -166,6 +160,8 @@ class Worker:
         mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
         dealer: The original shard axis, set by :meth:`with_whole_matrices`.
+        peers: For each index that messages may name, that worker's index in the whole run. None if they are equal.
+        pipeline: The whole run's index of this worker's counterpart in each stage, set by :meth:`within_stage`.
     """
 
     index: int | None
@@ -176,6 +172,8 @@ class Worker:
     observations: list[dict[str, Any]] = field(default_factory=list)
     measures: bool = False
     dealer: Axis | None = None
+    peers: Sequence[int] | None = None
+    pipeline: Sequence[int] | None = None
 
     def labelled(
         self, purpose: str, tensor: str = "", wire: Wire = "factors", encoding: str = "", method: str = ""
@@ -186,7 +184,8 @@ class Worker:
         """
         mesh = self.mesh.labelled(cached_label(purpose, tensor, wire, encoding, method=method))
         # Faster than dataclasses.replace(); every worker calls this about twenty times per step.
-        return Worker(self.index, self.count, mesh, self.seed, self.ops, self.observations, self.measures, self.dealer)
+        rest = self.observations, self.measures, self.dealer, self.peers, self.pipeline
+        return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)
 
     def measuring(self, now: bool) -> Worker:
         """Return a copy with diagnostics enabled or disabled for the coming step."""
@@ -237,6 +236,31 @@ class Worker:
             return self
         assert mesh.workers.index is not None
         return replace(self, mesh=mesh, ops=self.ops.split_evaluation(mesh.workers.index, mesh.workers.size))
+
+    def within_stage(self, shape: MeshShape) -> Worker:
+        """Return a copy that sees only its own stage of the mesh ``shape``, as a mesh of replicas and shards.
+
+        ``index``, ``count``, ``mesh.workers`` and the peers of messages refer to that stage, so a program that knows
+        nothing about pipelines can train it. The other stages are reached by ``mesh.stages`` and :meth:`across_stages`.
+        """
+        assert self.index is not None
+        peers, pipeline = shape.group("stage_workers", self.index), shape.group("stages", self.index)
+        index, count = shape.place("stage_workers", self.index), len(peers)
+        mesh = replace(
+            self.mesh,
+            workers=Axis.from_rank("stage_workers", count, index),
+            stages=Axis.from_rank("stages", shape.stages, pipeline.index(self.index)),
+        )
+        ops = self.ops.renumber(index, count)
+        return replace(self, index=index, count=count, mesh=mesh, ops=ops, peers=peers, pipeline=pipeline)
+
+    def across_stages(self) -> Worker:
+        """Return a copy whose messages name stages instead of workers, and stay within its replica and shard."""
+        return replace(self, peers=self.pipeline)
+
+    def without_stages(self) -> Worker:
+        """Return a copy whose collectives along ``mesh.stages`` are no-ops."""
+        return replace(self, mesh=replace(self.mesh, stages=replace(self.mesh.stages, size=1, index=0)))
 
     def alone(self) -> Worker:
         """Return a copy on a single-worker mesh, where all collectives are no-ops.
@@ -299,7 +323,7 @@ class Worker:
 
         The result is fixed now, and ``await handle.wait()`` pays whatever time is left, in this or a later step.
         Non-blocking collectives run one after another, in the order of issue. Local work in ``transfer``, such as
-        encoding and decoding, is charged at once. The schedule must be uniform.
+        encoding and decoding, is charged at once. The schedule must be timeless.
 
         Args:
             transfer: A call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``.
@@ -307,19 +331,22 @@ class Worker:
         """
         return await begin_transfer(transfer, tag)
 
-    async def send(self, to: int, tensor: Tensor, *, tag: str = "", wait: bool = True, note: Any = None) -> None:
+    async def send(
+        self, to: int, tensor: Tensor, *, tag: str = "", wait: bool = True, note: Any = None, queued: bool = False
+    ) -> None:
         """Send a tensor to worker ``to``.
 
         With ``wait``, the call blocks until the message has arrived; otherwise it returns immediately. ``note`` is a
-        small header value, such as a step number or version, whose bytes are not counted.
+        small header value, such as a step number or version, whose bytes are not counted. A ``queued`` message leaves
+        after the earlier queued ones with its receiver and tag, as on one connection; others share the bandwidth.
         """
         label = self.mesh.workers.label
-        await issue_request(Send(_validate_peer(to, tag), tensor, tag, bool(wait), label, note))
+        await issue_request(Send(self._resolve_peer(to, tag), tensor, tag, bool(wait), label, note, queued))
 
     async def receive(self, source: int | None = None, *, tag: str | None = None) -> Message:
         """Wait for a message from worker ``source``, or for the earliest message from any worker if it is None."""
         message: Message = await issue_request(
-            Receive(None if source is None else _validate_peer(source, "" if tag is None else tag), tag)
+            Receive(None if source is None else self._resolve_peer(source, "" if tag is None else tag), tag)
         )
         return message
 
@@ -337,64 +364,10 @@ class Worker:
             raise ProgramError("got a call of read_clock(); expected a schedule with timeless = False")
         return now
 
-
-def _validate_peer(worker: Any, tag: Any) -> int:
-    """Validate a message's peer and tag, and return the peer as an ``int``. NumPy integers are accepted."""
-    if not (isinstance(worker, (int, SupportsIndex)) and isinstance(tag, str)):
-        raise ProgramError(f"got a message with worker {worker!r} and tag {tag!r}; expected an integer and a string")
-    return int(worker)
-
-
-async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = None) -> list[Any]:
-    """Run coroutines concurrently and return their results in argument order, like ``asyncio.gather``.
-
-    The coroutines' pending requests are issued together, so collectives over all matrices of a model pay latency only
-    once. Their next requests are issued when all of those have completed.
-
-    Args:
-        at_once: Maximum number of active coroutines; the next one starts when one finishes. With a limit, each mesh
-            axis serves one coroutine's collectives at a time, like a communicator, and the others wait their turn. If
-            None, all coroutines run at once and their collectives on an axis are fused.
-    """
-    results: list[Any] = [None] * len(programs)
-    waiting: dict[int, Wave] = {}
-
-    def advance(i: int, answer: tuple[Any, ...] | None) -> None:
-        try:
-            waiting[i] = programs[i].send(answer)
-            while isinstance(waiting[i], Offer):  # Accepting it would change which requests are issued together.
-                waiting[i] = programs[i].send(None)
-        except StopIteration as stop:
-            waiting.pop(i, None)
-            results[i] = stop.value
-
-    started, limit = 0, len(programs) if at_once is None else at_once
-    try:
-        while True:
-            while started < len(programs) and len(waiting) < limit:
-                advance(started, None)
-                started += 1
-            if not waiting:
-                break
-            issued = dict(waiting) if at_once is None else _select_one_per_axis(waiting)
-            flat, offset = await issue_wave(tuple(request for wave in issued.values() for request in wave)), 0
-            for i, wave in issued.items():
-                del waiting[i]
-                advance(i, flat[offset : offset + len(wave)])
-                offset += len(wave)
-    finally:
-        for program in programs:
-            program.close()
-    return results
-
-
-def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Select waiting coroutines, first come first served, so that no two have collectives on the same mesh axis."""
-    busy: set[str] = set()
-    chosen = {}
-    for i, wave in waiting.items():
-        axes = {request.axis.name for request in wave if isinstance(request, Collective)}
-        if busy.isdisjoint(axes):
-            chosen[i] = wave
-            busy |= axes
-    return chosen
+    def _resolve_peer(self, worker: Any, tag: Any) -> int:
+        """Validate a message's peer and tag, and return the peer's index in the run. NumPy integers are accepted."""
+        if not (isinstance(worker, (int, SupportsIndex)) and isinstance(tag, str)):
+            raise ProgramError(
+                f"got a message with worker {worker!r} and tag {tag!r}; expected an integer and a string"
+            )
+        return int(worker) if self.peers is None else self.peers[int(worker)]

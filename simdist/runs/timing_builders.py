@@ -34,7 +34,7 @@ def build_step_simulator(
     mesh = timed.mesh.shape
     return StepSimulator(
         timed.network.network(mesh.workers),
-        (mesh.replicas, mesh.shards),
+        mesh.sizes,
         build_collectives(timed),
         compute or build_compute(timed),
         timed.overlap,
@@ -61,7 +61,7 @@ def build_link_traffic(
 ) -> LinkTraffic:
     """Return a byte counter for the links whose rate is set by ``network.<key>`` (default ``network.bandwidth``)."""
     mesh = timed.mesh.shape
-    return LinkTraffic(timed.network, network, (mesh.replicas, mesh.shards), key, shared)
+    return LinkTraffic(timed.network, network, mesh.sizes, key, shared)
 
 
 def build_compute(timed: HasTimingConfig) -> ComputeModel:
@@ -92,7 +92,7 @@ def build_timeline(timed: HasTimingConfig) -> EventClock:
     mesh = timed.mesh.shape
     return EventClock(
         timed.network.network(mesh.workers),
-        (mesh.replicas, mesh.shards),
+        mesh.sizes,
         build_collectives(timed),
         build_compute(timed),
         overlap=timed.overlap,

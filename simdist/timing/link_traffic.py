@@ -24,7 +24,7 @@ class LinkTraffic:
 
     Args:
         topology: the settings that ``network`` was built from.
-        mesh: number of replicas and of shards.
+        mesh: number of replicas, of shards and optionally of stages.
         key: name of that setting; the default, ``bandwidth``, selects the links that reports call the slow links.
         shared: results from networks that differ from this one only in their link capacities.
     """
@@ -33,7 +33,7 @@ class LinkTraffic:
         self,
         topology: Topology,
         network: Network,
-        mesh: tuple[int, int],
+        mesh: tuple[int, ...],
         key: str = "bandwidth",
         shared: SharedResults | None = None,
     ) -> None:

@@ -96,7 +96,7 @@ class StepSimulator:
 
     Args:
         network: routes and links between the workers.
-        mesh: number of replicas and of shards.
+        mesh: number of replicas, of shards and optionally of stages.
         collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         overlap: policy for overlapping communication with computation.
@@ -111,7 +111,7 @@ class StepSimulator:
     def __init__(
         self,
         network: Network,
-        mesh: tuple[int, int],
+        mesh: tuple[int, ...],
         collectives: Collectives,
         compute: ComputeModel,
         overlap: Overlap | None = None,
@@ -119,7 +119,7 @@ class StepSimulator:
         exact: bool = False,
         shared: SharedResults | None = None,
     ) -> None:
-        assert network.workers == mesh[0] * mesh[1] == compute.workers
+        assert network.workers == math.prod(mesh) == compute.workers
         self.network = network
         self._compute = compute
         self._overlap = overlap or NoOverlap()

@@ -89,6 +89,7 @@ class WorkerOutput:
 
 
 PayloadWrapper = Callable[[Any], Any]
+_LOCAL_REQUESTS = (Compute, Sleep, HandleEvent)
 
 
 class EventBlock:
@@ -162,7 +163,7 @@ class EventBlock:
                 if not timed and self._batcher is not None and self._batcher.can_batch(runner.offer):
                     break
                 runner.answer_gradients(None)
-            elif timed or runner.reports or not all(isinstance(request, (Compute, Sleep)) for request in runner.wave):
+            elif timed or runner.reports or not all(isinstance(request, _LOCAL_REQUESTS) for request in runner.wave):
                 break
             else:
                 passed.append(tuple(map(describe_local, runner.wave)))
@@ -190,7 +191,7 @@ class EventBlock:
             return op, self._wrap(letter)
         if isinstance(request, Receive):
             return describe_receive(request, runner.index, self._timeless), None
-        if isinstance(request, HandleEvent):
+        if isinstance(request, HandleEvent) and not self._timeless:
             raise nonblocking_error(runner.index)
         return describe_local(request), None
 

@@ -22,13 +22,12 @@ from simdist.engines.event.payloads import (
     describe_collective,
     describe_receive,
     encode_message,
-    nonblocking_error,
 )
 from simdist.engines.event.runner import ProgramSpec, WorkerRunner
 from simdist.engines.event.shared_calls import SharedCalls
 from simdist.program import MeshShape
 from simdist.program.offers import UniformCall
-from simdist.program.requests import HandleEvent, Message, Receive, Request, Send
+from simdist.program.requests import Message, Receive, Request, Send
 
 
 class EventDryRun:
@@ -122,8 +121,6 @@ class EventDryRun:
         """Return a request's descriptor and result."""
         if isinstance(request, Receive):
             return describe_receive(request, runner.index, timeless=True), request
-        if isinstance(request, HandleEvent):
-            raise nonblocking_error(runner.index)
         if not isinstance(request, Send):
             return self._resolve(request)
         runner.sent += 1
@@ -138,7 +135,7 @@ class EventDryRun:
     def _encode(self, request: Send, runner: WorkerRunner) -> tuple[SendOp, Tensor]:
         """Return the descriptor of a message and the tensor that arrives."""
         x = request.tensor
-        key = x.shape, x.dtype, request.label, request.tag, request.wait
+        key = x.shape, x.dtype, request.label, request.tag, request.wait, request.queued
         if x.is_meta and key in self._encoded:
             op, received = self._encoded[key]
             return replace(op, to=request.to), received

@@ -46,9 +46,9 @@ def describe_receive(request: Receive, worker: int, timeless: bool) -> ReceiveOp
 
 
 def nonblocking_error(worker: int) -> ProgramError:
-    """Return the error for a non-blocking collective, which needs lockstep."""
+    """Return the error for a non-blocking collective, which needs whole steps to be known before they are timed."""
     return ProgramError(
-        f"worker {worker} called begin() under a schedule with uniform = False; expected a uniform schedule, or "
+        f"worker {worker} called begin() under a schedule with timeless = False; expected a timeless schedule, or "
         "send(..., wait=False) to overlap a transfer with computation"
     )
 

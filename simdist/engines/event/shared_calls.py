@@ -156,8 +156,8 @@ class SharedCalls:
         return tuple(self._log.intern_wave(tuple(map(rename, self._log.waves[wave]))) for wave in recording.waves)
 
 
-def _axes(worker: Worker) -> tuple[Axis, Axis, Axis]:
-    return worker.mesh.replicas, worker.mesh.shards, worker.mesh.workers
+def _axes(worker: Worker) -> tuple[Axis, ...]:
+    return worker.mesh.replicas, worker.mesh.shards, worker.mesh.workers, worker.mesh.stages
 
 
 def _axis_names(worker: Worker) -> tuple[str, ...]:

@@ -28,7 +28,7 @@ from simdist.communication.descriptors import (
 from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError, format_command
-from simdist.program.mesh import parse_axis
+from simdist.program.mesh_shape import AXES, parse_axis
 from simdist.results.io.atomic import atomic_file
 from simdist.results.io.schemas import MeshChange
 
@@ -44,7 +44,6 @@ _KINDS: dict[str, type[Op]] = {
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness)}
-_AXES = ("replicas", "shards", "workers")
 
 
 class ProgramFile:
@@ -199,7 +198,7 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     op = kind(**fields)
     _check_types(op)
     if isinstance(op, CollectiveOp):
-        for name, value, known in (("op", op.op, OPS), ("axis", parse_axis(op.axis)[0], _AXES)):
+        for name, value, known in (("op", op.op, OPS), ("axis", parse_axis(op.axis)[0], AXES)):
             if value not in known:
                 raise ValueError(f"{name}: got {getattr(op, name)!r}; expected one of {', '.join(known)}")
     return op

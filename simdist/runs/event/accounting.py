@@ -172,7 +172,7 @@ class StepAccounting(EventAccounting):
     def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
         self._transfers.append((step, event, entry))
         self._sent[step] += entry.sent_bytes_total
-        if isinstance(event.op, SendOp):
+        if event.detached or isinstance(event.op, SendOp):
             self._in_flight[step] -= 1
             self._end_steps()
 
@@ -193,7 +193,7 @@ class StepAccounting(EventAccounting):
 
     def _is_complete(self, step: int) -> bool:
         reports = self._reports[step]
-        if not reports or self._in_flight[step]:
+        if not reports or self._in_flight[step] + self.timeline.detached.issued[step]:
             return False
         # Resume the scan where it last stopped, because this runs after every event.
         while self._finished in reports or self._finished in self._exited:

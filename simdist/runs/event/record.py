@@ -69,7 +69,7 @@ class EventRecord:
         )
         self._timing_loop: StepReplay | None = None
         if isinstance(self.accounting, StepAccounting):
-            free = build_instant_timeline(scenario.mesh.replicas, scenario.mesh.shards)
+            free = build_instant_timeline(*scenario.mesh.shape.sizes)
             listener = DiagnosticsListener(self.accounting)
             self._value_loop = EventLoop(engine, free, listener, self.program, parcels, timed=False)
             self._timing_loop = StepReplay(self._timeline, self.accounting, self.program, hold)
@@ -176,9 +176,9 @@ class DiagnosticsListener:
         self._accounting.on_diagnostic(worker, step, row)
 
 
-def build_instant_timeline(replicas: int, shards: int) -> EventClock:
+def build_instant_timeline(replicas: int, shards: int, stages: int = 1) -> EventClock:
     """Return a clock on which all operations are instantaneous, so that it only tracks which workers can proceed."""
-    workers = replicas * shards
+    workers = replicas * shards * stages
     compute = ComputeModel(math.inf, (1.0,) * workers)
     network = NETWORK.instantiate("star").network(workers)
-    return EventClock(network, (replicas, shards), Ring(), compute, carrier=InstantTransport(network))
+    return EventClock(network, (replicas, shards, stages), Ring(), compute, carrier=InstantTransport(network))

@@ -31,12 +31,12 @@ class AlgorithmSelector:
 
     Args:
         network: provides the worker placement, which topology-aware algorithms use.
-        mesh: number of replicas and of shards.
+        mesh: number of replicas, of shards and optionally of stages.
         collectives: a fixed algorithm, or a rule (such as NCCL's) that chooses one by operation, payload size and
             group.
     """
 
-    def __init__(self, network: Network, mesh: tuple[int, int], collectives: Collectives) -> None:
+    def __init__(self, network: Network, mesh: tuple[int, ...], collectives: Collectives) -> None:
         self.groups = MeshGroups(mesh)
         self.route_cache = RouteCache(network)
         self.load_cache = StreamLoadCache(network)

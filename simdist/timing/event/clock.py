@@ -8,6 +8,7 @@ dependencies, which runs under these rules:
   the same on all ranks of the group.
 - Collectives of one task that start together are fused: their payloads add up, latency is paid once, and they end
   together. Each still has its own event and row in the communication log.
+- Non-blocking collectives run in the background and may outlast the step; only a ``wait`` depends on them.
 - Messages go through :mod:`simdist.timing.event.mailbox` and are decoded when the rest of their wave has finished.
 - Collectives that only collect diagnostics synchronize workers but take no time.
 
@@ -35,11 +36,10 @@ from simdist.communication.descriptors import (
 )
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network.network import Network
-from simdist.timing.collectives import tcp_slow_start
-from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.event.collective_transfers import CollectiveLauncher, DetachedCollectives, mismatch_error
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.mailbox import Mailbox
 from simdist.timing.event.submissions import (
@@ -51,15 +51,7 @@ from simdist.timing.event.submissions import (
     prepare_waves,
 )
 from simdist.timing.event.transport import SimulatedTransport
-from simdist.timing.event.types import (
-    Event,
-    OpPosition,
-    OpResult,
-    Wakeup,
-    WorkerUsage,
-    format_op,
-    format_op_details,
-)
+from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup, WorkerUsage, format_op
 from simdist.timing.graph import step_items
 from simdist.timing.overlap import NoOverlap, Overlap
 
@@ -71,7 +63,7 @@ class EventClock(GraphExecutor):
 
     Args:
         network: routes and links between the workers.
-        mesh: number of replicas and of shards.
+        mesh: number of replicas, of shards and optionally of stages.
         collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         start: start time of each worker (default: zero).
@@ -80,6 +72,7 @@ class EventClock(GraphExecutor):
 
     Attributes:
         events: completed events that :meth:`pop_events` has not returned yet, in order of completion.
+        detached: the non-blocking collectives.
         straggles_by_step: whether straggler models count a worker's training steps instead of its submissions.
         report_computation_until: computations and sleeps that start at this time or later produce no events.
     """
@@ -90,14 +83,14 @@ class EventClock(GraphExecutor):
     def __init__(
         self,
         network: Network,
-        mesh: tuple[int, int],
+        mesh: tuple[int, ...],
         collectives: Collectives,
         compute: ComputeModel,
         start: Sequence[float] | None = None,
         carrier: SimulatedTransport | None = None,
         overlap: Overlap | None = None,
     ) -> None:
-        count = mesh[0] * mesh[1]
+        count = math.prod(mesh)
         assert network.workers == count == compute.workers
         super().__init__(count, carrier or SimulatedTransport(network))
         self.events: list[Event] = []
@@ -121,8 +114,8 @@ class EventClock(GraphExecutor):
         self._complete: set[int] = set()
         #: Collectives that are still missing ranks, by (axis, first worker of the group, sequence number).
         self._gathering: dict[tuple[str, int, int], PendingCollective] = {}
-        #: End time of the latest collective, by (axis, first worker of the group, op).
-        self._last_used: dict[tuple[str, int, str], float] = {}
+        self._launcher = CollectiveLauncher(self._planner, self._carrier, self._count_in_flight)
+        self.detached = DetachedCollectives(self._launcher, self._carrier, lambda event: self.events.append(event))
 
     @property
     def now(self) -> float:
@@ -249,6 +242,10 @@ class EventClock(GraphExecutor):
         if (last := waiting.prepared.chains.get(number)) is not None and not waiting.answers:
             times = list(accumulate(running.seconds[number : last + 1], initial=self.now))
             self._carrier.call_at(times[-1], partial(self._end_chain, worker, number, times))
+        elif (tags := waiting.prepared.detached.get(number)) is not None:
+            self._detach(worker, number, tags)
+        elif (tag := waiting.prepared.waits.get(number)) is not None:
+            self.detached.wait(worker, tag, partial(self._end, worker, number, self.now))
         else:
             super()._begin(worker, number)
 
@@ -302,7 +299,8 @@ class EventClock(GraphExecutor):
                 assert isinstance(part, CollectiveOp)
                 joined.append(self._join(worker, number, at, part))
             if fused := [collective for collective in joined if len(collective.present) == len(collective.group)]:
-                self._start(fused, task.is_diagnostic)
+                on_end = partial(self._on_collective_end, fused)
+                self._launcher.start([part.op for part in fused], fused[0].group, task.is_diagnostic, on_end)
 
     # -- collectives ------------------------------------------------------------------------------------------------
 
@@ -315,37 +313,26 @@ class EventClock(GraphExecutor):
         turn = self._issued[worker][op.axis] + self._submissions[worker].prepared.turns[at, number]
         collective = self._gathering.setdefault((op.axis, group[0], turn), PendingCollective(op, group, turn))
         if collective.op != op:
-            raise ProgramError(
-                f"worker {next(iter(collective.present))} issued {format_op_details(collective.op)}, but worker "
-                f"{worker} of the same group issued {format_op_details(op)}; collective number {turn + 1} on the axis "
-                f"{op.axis} must be the same on all ranks"
-            )
+            raise mismatch_error(next(iter(collective.present)), collective.op, worker, op, turn)
         collective.present[worker] = number, at
         if len(collective.present) == len(group):
             del self._gathering[op.axis, group[0], turn]
         return collective
 
-    def _start(self, fused: list[PendingCollective], free: bool) -> None:
-        op, group = fused[0].op, fused[0].group
-        index = self._groups.index_of(op.axis, group[0])
-        key = op.axis, op.op, 0 if free else sum(part.op.payload_bytes for part in fused), op.root
-        segments = SegmentPipeline((), 1) if free else self._planner.build_pipeline(*key, index)
-        was_idle = (
-            self.now - self._last_used.get((op.axis, group[0], op.op), -math.inf) > tcp_slow_start.IDLE_RESTART_SECONDS
-        )
-        wait = float(self._planner.slow_start_delays(*key)[index]) if was_idle and not free else 0.0
-        for worker in group:
-            self._count_in_flight(worker, 1)
-        on_end = partial(self._on_collective_end, fused, self.now, self._planner.select_plans(*key)[index])
-        self._carrier.call_after(wait, partial(self._carrier.send_collective, group, segments, on_end))
+    def _detach(self, worker: int, number: int, tags: frozenset[int]) -> None:
+        """Issue the non-blocking collectives of a task, which ends at once."""
+        task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
+        ops = tuple(op for op in task.ops if isinstance(op, CollectiveOp))
+        turn = self._issued[worker][ops[0].axis] + waiting.prepared.turns[task.places[0], number]
+        group, places = self._groups.group_of(ops[0].axis, worker), list(map(waiting.place, task.places))
+        self.detached.issue(ops, group, turn, places, tags, waiting.step)
+        waiting.talks[number] = []
+        self._end(worker, number, self.now)
 
     def _on_collective_end(self, fused: Sequence[PendingCollective], start: float, plan: Plan) -> None:
-        op, group = fused[0].op, fused[0].group
-        self._last_used[op.axis, group[0], op.op] = self.now
         for collective in fused:
             self._record_event(collective, start, plan)
-        for worker in group:
-            self._count_in_flight(worker, -1)
+        for worker in fused[0].group:
             for collective in fused:
                 number, talks = collective.present[worker][0], self._submissions[worker].talks
                 talks[number].remove(collective)

@@ -1,7 +1,8 @@
 """Simulation of point-to-point messages: departure, arrival and matching with receives.
 
 A message departs immediately, unless the simulated library (gloo) makes it wait for the matching receive. Messages with
-the same (sender, receiver, tag) are delivered in order.
+the same (sender, receiver, tag) are delivered in order. Queued ones also depart in order, each when the last byte of
+the previous one has left; a library that waits for receives sends them one at a time anyway.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ class Mailbox:
         #: Time of the latest arrival, by (sender, receiver).
         self._last_arrival: dict[tuple[int, int], float] = {}
         self._channels: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
+        #: The queued messages that have not left yet, by (sender, receiver, tag). The first one is being sent.
+        self._queues: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
         #: Per receiver: unmatched messages with their delivery time and sender, and pending receives.
         self._delivered: dict[int, list[tuple[float, int, _Message]]] = defaultdict(list)
         self._receiving: dict[int, list[_Receive]] = defaultdict(list)
@@ -74,10 +77,14 @@ class Mailbox:
         message = _Message(op, place, delivered)
         self._channels[place.worker, op.to, op.tag].append(message)
         arrived = partial(self._arrive, message)
-        if self._rendezvous is None:
-            self._depart(place.worker, op.to, op.payload_bytes, arrived)
-        else:
+        if self._rendezvous is not None:
             self._rendezvous.post_send(place.worker, op, arrived)
+        elif op.queued:
+            (queue := self._queues[place.worker, op.to, op.tag]).append(message)
+            if len(queue) == 1:
+                self._stream(queue, self._find_delay(place.worker, op.to, op.payload_bytes))
+        else:
+            self._depart(place.worker, op.to, op.payload_bytes, arrived)
 
     def receive(self, worker: int, op: ReceiveOp, take: ReceiveCallback, give_up: Callable[[], None]) -> None:
         """Post a receive, which :meth:`match_receives` later matches with a message or, once timed out, gives up."""
@@ -117,14 +124,31 @@ class Mailbox:
         receive.expired = True
         self._to_match.add(worker)
 
+    def _find_delay(self, source: int, target: int, size: int) -> float:
+        """Return the seconds that TCP slow start adds to a message, which is zero unless the connection was idle."""
+        idle = self._carrier.now - self._last_arrival.get((source, target), -math.inf)
+        was_idle = idle > tcp_slow_start.IDLE_RESTART_SECONDS
+        return tcp_slow_start.compute_message_delay(self._network, source, target, size) if was_idle else 0.0
+
     def _depart(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         self._on_wire(source, 1)
-        was_idle = (
-            self._carrier.now - self._last_arrival.get((source, target), -math.inf)
-            > tcp_slow_start.IDLE_RESTART_SECONDS
-        )
-        wait = tcp_slow_start.compute_message_delay(self._network, source, target, size) if was_idle else 0.0
-        self._carrier.call_after(wait, partial(self._carrier.send_message, source, target, size, arrived))
+        send = partial(self._carrier.send_message, source, target, size, arrived)
+        self._carrier.call_after(self._find_delay(source, target, size), send)
+
+    def _stream(self, queue: deque[_Message], delay: float = 0.0) -> None:
+        """Send the first message of a queue, and then the following ones."""
+        message = queue[0]
+        source, op = message.place.worker, message.op
+
+        def send_next() -> None:
+            queue.popleft()
+            if queue:
+                self._stream(queue)
+
+        self._on_wire(source, 1)
+        arrived = partial(self._arrive, message)
+        send = partial(self._carrier.stream_message, source, op.to, op.payload_bytes, send_next, arrived)
+        self._carrier.call_after(delay, send)
 
     def _arrive(self, message: _Message) -> None:
         """Mark a message as arrived, and deliver arrived messages with its sender, receiver and tag in send order."""

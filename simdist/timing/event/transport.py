@@ -82,6 +82,18 @@ class SimulatedTransport:
         """Send ``size`` bytes from one worker to another."""
         self._start(self._network.route(source, target), size, arrived)
 
+    def stream_message(
+        self, source: int, target: int, size: int, departed: Callable[[], None], arrived: Callable[[], None]
+    ) -> None:
+        """Like :meth:`send_message`, but also call ``departed`` when the last byte has left the sender."""
+        route = self._network.route(source, target)
+
+        def on_departure() -> None:
+            self.call_at(self.now + route.latency, arrived)
+            departed()
+
+        self._start(Route(route.links, 0.0, route.word, route.window), size, on_departure)
+
     def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
         """Send a process group's collective in pipelined ``segments``, and call ``over`` when all have arrived."""
         while (started := segments.start()) is not None:
@@ -143,6 +155,12 @@ class InstantTransport(SimulatedTransport):
 
     def send_message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
         self.call_at(self.now, arrived)
+
+    def stream_message(
+        self, source: int, target: int, size: int, departed: Callable[[], None], arrived: Callable[[], None]
+    ) -> None:
+        self.call_at(self.now, arrived)
+        self.call_at(self.now, departed)
 
     def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
         self.call_at(self.now, over)

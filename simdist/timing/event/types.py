@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, SleepOp
-from simdist.program.mesh import MeshShape, parse_axis
+from simdist.program.mesh import MeshShape
 
 T = TypeVar("T")
 
@@ -43,6 +43,7 @@ class Event:
         turn: for a collective, the number of collectives that its ranks issued earlier on the same mesh axis.
         plan: for a collective, the algorithm that executed it.
         step: the training step in which the first worker in ``places`` issued the operation.
+        detached: whether it is a non-blocking collective, which may end after its workers have finished ``step``.
     """
 
     op: Op
@@ -54,6 +55,7 @@ class Event:
     turn: int = 0
     plan: Plan | None = None
     step: int = 1
+    detached: bool = False
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -105,23 +107,18 @@ class LazyAxisTable(dict[str, T]):
 
 
 class MeshGroups:
-    """The groups of workers along each axis of a replicas x shards mesh.
+    """The groups of workers along each axis of a mesh, given as :attr:`MeshShape.sizes`.
 
     A ``shards`` group is the workers of one replica, a ``replicas`` group is the workers that hold the same shard, and
-    the single ``workers`` group contains all workers. The groups of a subgroup's axis are built on first use.
+    the single ``workers`` group contains all workers. The groups of other axes are built on first use.
     """
 
-    def __init__(self, mesh: tuple[int, int]) -> None:
+    def __init__(self, mesh: tuple[int, ...]) -> None:
         self._mesh = MeshShape(*mesh)
-        self.by_axis = LazyAxisTable(self._list_groups)
+        self.by_axis = LazyAxisTable(self._mesh.list_groups)
         #: The groups of each axis as an array of shape [groups, members].
         self.index = LazyAxisTable(self._stack_groups)
         self._of = LazyAxisTable(self._map_workers)
-
-    def _list_groups(self, axis: str) -> tuple[tuple[int, ...], ...]:
-        mesh = self._mesh
-        firsts = {"replicas": range(mesh.shards), "shards": range(0, mesh.workers, mesh.shards), "workers": range(1)}
-        return tuple(tuple(mesh.list_members(axis, worker)) for worker in firsts[parse_axis(axis)[0]])
 
     def _stack_groups(self, axis: str) -> NDArray[np.intp]:
         return np.array(self.by_axis[axis], dtype=np.intp)

@@ -1,0 +1,140 @@
+"""The layout of workers on a mesh with named axes.
+
+The mesh is ``replicas`` x ``stages`` x ``shards``, with the last axis varying fastest: DDP has only replicas, FSDP only
+shards, and a pipeline only stages. ``workers`` is the flattened mesh, and ``stage_workers`` the replicas and shards of
+one stage.
+
+A *subgroup* restricts an axis that spans replicas to some of them. Its name lists them, as in ``replicas[0,2,3]``, so a
+recorded collective identifies its ranks without any table of groups.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from math import prod
+
+#: The mesh dimensions that each axis spans, outermost first.
+AXES = {
+    "replicas": ("replicas",),
+    "stages": ("stages",),
+    "shards": ("shards",),
+    "stage_workers": ("replicas", "shards"),
+    "workers": ("replicas", "stages", "shards"),
+}
+
+_SUBGROUP_NAME = re.compile(r"(replicas|stage_workers|workers)\[([0-9]+(?:,[0-9]+)*)\]")
+
+
+@lru_cache(maxsize=4096)
+def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
+    """Return the mesh axis that ``name`` refers to, and the replicas of its subgroup or None for the whole axis.
+
+    >>> parse_axis("shards"), parse_axis("replicas[0,2]")
+    (('shards', None), ('replicas', (0, 2)))
+    """
+    match = _SUBGROUP_NAME.fullmatch(name)
+    return (match[1], tuple(map(int, match[2].split(",")))) if match else (name, None)
+
+
+@dataclass(frozen=True)
+class MeshShape:
+    """The shape of a mesh of ``replicas`` x ``stages`` x ``shards`` workers.
+
+    Shard f of stage s in replica r is worker ``(r * stages + s) * shards + f``.
+    """
+
+    replicas: int
+    shards: int
+    stages: int = 1
+
+    def __str__(self) -> str:
+        stages = f" x {self.stages} stages" if self.stages > 1 else ""
+        return f"{self.replicas} replicas{stages} x {self.shards} shards"
+
+    @property
+    def workers(self) -> int:
+        return self.replicas * self.stages * self.shards
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """The constructor's arguments."""
+        return self.replicas, self.shards, self.stages
+
+    @property
+    def per_stage(self) -> MeshShape:
+        """The mesh of one stage. Each of its workers trains on its own batches."""
+        return MeshShape(self.replicas, self.shards)
+
+    @property
+    def owners(self) -> int:
+        """Number of ranks among which an optimizer divides per-matrix work: the shards, or the replicas under DDP."""
+        return self.shards if self.shards > 1 else self.replicas
+
+    @cached_property
+    def _dims(self) -> dict[str, tuple[int, int]]:
+        """The size and the stride of each dimension."""
+        return {
+            "replicas": (self.replicas, self.stages * self.shards),
+            "stages": (self.stages, self.shards),
+            "shards": (self.shards, 1),
+        }
+
+    def group(self, axis: str, worker: int) -> Sequence[int]:
+        """Return the workers in ``worker``'s process group along ``axis``, ordered by group rank.
+
+        >>> MeshShape(2, 4).group("shards", 5), MeshShape(2, 4).group("replicas", 5)
+        (range(4, 8), range(1, 9, 4))
+        >>> MeshShape(2, 2, stages=3).group("stage_workers", 9)
+        [2, 3, 8, 9]
+        """
+        if axis == "workers":
+            return range(self.workers)
+        if axis == "stage_workers":
+            return self._list_replica_members(axis, worker, range(self.replicas))
+        size, stride = self._dims[axis]
+        first = worker - worker // stride % size * stride
+        return range(first, first + size * stride, stride)
+
+    def list_members(self, axis: str, worker: int) -> Sequence[int]:
+        """Return the same as :meth:`group`, for an ``axis`` that may also be a subgroup.
+
+        >>> MeshShape(3, 2).list_members("replicas[0,2]", 5), MeshShape(3, 2).list_members("workers[0,2]", 5)
+        ([1, 5], [0, 1, 4, 5])
+        """
+        base, replicas = parse_axis(axis)
+        return self.group(axis, worker) if replicas is None else self._list_replica_members(base, worker, replicas)
+
+    def _list_replica_members(self, axis: str, worker: int, replicas: Sequence[int]) -> list[int]:
+        members = [0]
+        for name, (size, stride) in self._dims.items():
+            spanned = replicas if name == "replicas" else range(size)
+            ranks = spanned if name in AXES[axis] else [worker // stride % size]
+            members = [first + rank * stride for first in members for rank in ranks]
+        return members
+
+    def list_groups(self, axis: str) -> tuple[tuple[int, ...], ...]:
+        """Return all process groups along ``axis``, in the order of their first workers."""
+        firsts, spanned = [0], AXES[parse_axis(axis)[0]]
+        for name, (size, stride) in self._dims.items():
+            if name not in spanned:
+                firsts = [first + rank * stride for first in firsts for rank in range(size)]
+        return tuple(tuple(self.list_members(axis, worker)) for worker in firsts)
+
+    def size(self, axis: str) -> int:
+        """Return the size of each process group along ``axis``."""
+        if parse_axis(axis)[1] is not None:
+            return len(self.list_members(axis, 0))
+        return prod(self._dims[name][0] for name in AXES[axis])
+
+    def place(self, axis: str, worker: int) -> int:
+        """Return the rank of ``worker`` in its process group along ``axis``."""
+        if parse_axis(axis)[1] is not None:
+            return self.list_members(axis, worker).index(worker)
+        rank = 0
+        for name in AXES[axis]:
+            size, stride = self._dims[name]
+            rank = rank * size + worker // stride % size
+        return rank

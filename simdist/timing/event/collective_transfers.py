@@ -1,0 +1,146 @@
+"""The transfers of the collectives that asynchronous workers issue, including those that do not block them."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from simdist.communication.algorithms.base import Plan
+from simdist.communication.descriptors import CollectiveOp
+from simdist.errors import ProgramError
+from simdist.timing.collectives import tcp_slow_start
+from simdist.timing.collectives.segments import SegmentPipeline
+from simdist.timing.collectives.selection import AlgorithmSelector
+from simdist.timing.event.transport import SimulatedTransport
+from simdist.timing.event.types import Event, OpPosition, format_op_details
+
+
+class CollectiveLauncher:
+    """Sends collectives over the simulated network.
+
+    Args:
+        on_wire: callback invoked with each rank and 1 when a collective starts, or -1 when it ends.
+    """
+
+    def __init__(
+        self, planner: AlgorithmSelector, carrier: SimulatedTransport, on_wire: Callable[[int, int], None]
+    ) -> None:
+        self._planner, self._carrier, self._on_wire = planner, carrier, on_wire
+        #: End time of the latest collective, by (axis, first worker of the group, op).
+        self._last_used: dict[tuple[str, int, str], float] = {}
+
+    def start(
+        self, fused: Sequence[CollectiveOp], group: Sequence[int], free: bool, on_end: Callable[[float, Plan], None]
+    ) -> None:
+        """Start collectives as one transfer, and call ``on_end`` with its start time and algorithm when it ends."""
+        op, planner, start = fused[0], self._planner, self._carrier.now
+        index, connection = planner.groups.index_of(op.axis, group[0]), (op.axis, group[0], op.op)
+        key = op.axis, op.op, 0 if free else sum(part.payload_bytes for part in fused), op.root
+        segments = SegmentPipeline((), 1) if free else planner.build_pipeline(*key, index)
+        was_idle = start - self._last_used.get(connection, -math.inf) > tcp_slow_start.IDLE_RESTART_SECONDS
+        wait = float(planner.slow_start_delays(*key)[index]) if was_idle and not free else 0.0
+
+        def end() -> None:
+            self._last_used[connection] = self._carrier.now
+            for worker in group:
+                self._on_wire(worker, -1)
+            on_end(start, planner.select_plans(*key)[index])
+
+        for worker in group:
+            self._on_wire(worker, 1)
+        self._carrier.call_after(wait, partial(self._carrier.send_collective, group, segments, end))
+
+
+def mismatch_error(first: int, expected: CollectiveOp, worker: int, op: CollectiveOp, turn: int) -> ProgramError:
+    """Return the error for two ranks whose ``turn``-th collectives on an axis differ."""
+    return ProgramError(
+        f"worker {first} issued {format_op_details(expected)}, but worker {worker} of the same group issued "
+        f"{format_op_details(op)}; collective number {turn + 1} on the axis {op.axis} must be the same on all ranks"
+    )
+
+
+@dataclass(slots=True, eq=False)
+class _Detached:
+    """Fused non-blocking collectives of one group. ``places`` and ``tags`` have an entry per rank that issued them."""
+
+    ops: tuple[CollectiveOp, ...]
+    group: tuple[int, ...]
+    turn: int
+    places: dict[int, Sequence[OpPosition]] = field(default_factory=dict)
+    tags: dict[int, frozenset[int]] = field(default_factory=dict)
+    step: int = 0
+    started: bool = False
+
+
+class DetachedCollectives:
+    """The non-blocking collectives in flight. Each worker runs its own in the order of issue, across steps.
+
+    Args:
+        on_event: callback invoked with each completed collective.
+
+    Attributes:
+        issued: number of collectives by the step in which their first rank issued them.
+    """
+
+    def __init__(
+        self, launcher: CollectiveLauncher, carrier: SimulatedTransport, on_event: Callable[[Event], None]
+    ) -> None:
+        self.issued = Counter[int]()
+        self._launcher, self._carrier, self._on_event = launcher, carrier, on_event
+        self._gathering: dict[tuple[str, int, int], _Detached] = {}
+        self._queues: dict[int, deque[_Detached]] = defaultdict(deque)
+        self._waiting: dict[int, list[tuple[int, Callable[[], None]]]] = defaultdict(list)
+
+    def issue(
+        self,
+        ops: tuple[CollectiveOp, ...],
+        group: tuple[int, ...],
+        turn: int,
+        places: Sequence[OpPosition],
+        tags: frozenset[int],
+        step: int,
+    ) -> None:
+        """Register one rank's fused collectives, the first of which is number ``turn`` on its axis."""
+        worker, key = places[0].worker, (ops[0].axis, group[0], turn)
+        transfer = self._gathering.setdefault(key, _Detached(ops, group, turn))
+        if transfer.ops != ops:
+            raise mismatch_error(next(iter(transfer.places)), transfer.ops[0], worker, ops[0], turn)
+        transfer.places[worker], transfer.tags[worker] = places, tags
+        if worker == group[0]:
+            transfer.step = step
+            self.issued[step] += len(ops)
+        self._queues[worker].append(transfer)
+        if len(transfer.places) == len(group):
+            del self._gathering[key]
+            self._start_if_ready(transfer)
+
+    def wait(self, worker: int, tag: int, resume: Callable[[], None]) -> None:
+        """Call ``resume`` as soon as the worker has no collective with ``tag`` in flight."""
+        if any(tag in transfer.tags[worker] for transfer in self._queues[worker]):
+            self._waiting[worker].append((tag, resume))
+        else:
+            resume()
+
+    def _start_if_ready(self, transfer: _Detached) -> None:
+        group = transfer.group
+        if transfer.started or len(transfer.places) < len(group):
+            return
+        if all(self._queues[worker][0] is transfer for worker in group):
+            transfer.started = True
+            self._launcher.start(transfer.ops, group, False, partial(self._end, transfer))
+
+    def _end(self, transfer: _Detached, start: float, plan: Plan) -> None:
+        for item, op in enumerate(transfer.ops):
+            places = tuple(transfer.places[worker][item] for worker in transfer.group)
+            end, turn = self._carrier.now, transfer.turn + item
+            self._on_event(Event(op, "collective", places, start, end, None, turn, plan, transfer.step, detached=True))
+        for worker in transfer.group:
+            self._queues[worker].popleft()
+        for worker in transfer.group:
+            for tag, resume in self._waiting.pop(worker, ()):
+                self.wait(worker, tag, resume)
+            if self._queues[worker]:
+                self._start_if_ready(self._queues[worker][0])
