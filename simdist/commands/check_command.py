@@ -79,7 +79,7 @@ def check_scenario(scenario: Scenario) -> str:
     mesh = scenario.mesh
     codecs_used = ", ".join(f"{kind} {codec}" for kind, codec in scenario.codecs.items())
     lines = [
-        f"# workers: {scenario.workers} ({mesh.replicas} replicas x {mesh.shards} shards)",
+        f"# workers: {scenario.workers} ({mesh.shape})",
         f"# codecs: {codecs_used}",
         f"# parameters: {sum(sizes):,} in {len(sizes)} tensors and {len(task.units)} units",
         *(f"#   {line}" for line in _parameter_table(task, job)),

@@ -189,7 +189,7 @@ def format_plan_header(plans: Sequence[RunEstimate]) -> str:
     facts = [
         ("model", {f"{p.scenario.name} ({p.scenario.workload.name}), {p.parameters:,} parameters" for p in plans}),
         ("batch per worker", {f"{p.counted[0]:,} {p.counted[1]}" for p in plans}),
-        ("mesh", {f"{p.scenario.mesh.replicas} replicas x {p.scenario.mesh.shards} shards" for p in plans}),
+        ("mesh", {str(p.scenario.mesh.shape) for p in plans}),
         ("optimizer", {_describe_optimizer(p.scenario) for p in plans}),
         ("wire", {_describe_wire(p.scenario) for p in plans}),
         ("gradients", {describe_reduce_dtype(p.scenario) for p in plans}),

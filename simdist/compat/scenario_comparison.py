@@ -77,7 +77,8 @@ _RECENT: dict[str, dict[str, Any]] = {
         "warmup_from": "zero",
     },
     "evaluation": {"swa": None},
-    "wire": {"outer": None},
+    "mesh": {"stages": 1, "split_at": None},
+    "wire": dict.fromkeys(("outer", "activations", "activation_grads")),
     "engine": {"deterministic": False, "lockstep": None},
 }
 _PARTITIONED_WORKLOADS = ("byte_gpt", "decoder", "digits", "module", "transformers")

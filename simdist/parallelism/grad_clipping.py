@@ -16,7 +16,7 @@ EPS = 1e-6
 
 
 async def clip_gradients(
-    values: Values, layout: Layout, limit: float, worker: Worker, *, own: bool
+    values: Values, layout: Layout, limit: float, worker: Worker, *, own: bool, frozen: Values | None = None
 ) -> tuple[Values, Tensor]:
     """Clip a step's gradient shards and return them with the norm before clipping.
 
@@ -26,8 +26,11 @@ async def clip_gradients(
             mean of the replicas' norms. Otherwise use the norm of the mean gradient. Gradients that the optimizer
             receives unaveraged are then all-reduced for the norm alone: ``2 (R-1)/R`` times their shards' bytes per
             worker on R replicas. All replicas scale by the same factor, so their mean is the clipped mean.
+        frozen: The frozen parameters' shards. A pipeline stage that has no others takes its norm's dtype from them.
     """
     clipping = worker.labelled("grad_clip", "norms", "statistics")
+    if frozen and not layout.moving:
+        return values, (await clipping.mesh.stages.sum(next(iter(frozen.values())).new_zeros(()))).sqrt()
     squares: Values = {}
     if not own:
         for unit in layout.units:
@@ -49,7 +52,8 @@ async def clipped(
     """Clip gradients to a global norm of at most ``limit`` and return them with the norm before clipping.
 
     The norm covers all parameters, units and shards. It takes one all-reduce over the shards, of one squared local norm
-    per parameter. Torch sends the same data, because DTensor sums the partial norms when it stacks them.
+    per parameter. Torch sends the same data, because DTensor sums the partial norms when it stacks them. Pipeline
+    stages then all-reduce one number.
 
     Args:
         values: This worker's shards ``[..., rows, ...]`` of the gradients.
@@ -60,7 +64,7 @@ async def clipped(
     known = squares or {}
     known = known | _sum_squares(values, [piece for piece in pieces if piece.name not in known])
     stacked = torch.stack(torch.broadcast_tensors(*(known[piece.name] for piece in pieces)), -1)
-    norm = (await worker.mesh.shards.sum(stacked)).sum(-1).sqrt()
+    norm = (await worker.mesh.stages.sum((await worker.mesh.shards.sum(stacked)).sum(-1))).sqrt()
     factor = (limit / (norm + EPS)).clamp(max=1.0)
     return {p.name: values[p.name] * factor.reshape(*factor.shape, *(1,) * len(p.shape)) for p in pieces}, norm
 

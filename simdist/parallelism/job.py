@@ -16,6 +16,7 @@ from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.swa import SWASettings
 from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
+from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
 from simdist.program import MeshShape
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
@@ -33,6 +34,7 @@ class Job:
     """A training job: the task, optimizer, mesh and training options.
 
     Attributes:
+        mesh: The replicas and shards that train the model, or each of its stages.
         evaluate_every: Steps between validations. The last step is always validated; 0 validates only that step.
         judges: What to evaluate when replicas differ: their ``mean``, ``each`` replica or ``both`` (``evaluation.of``).
         measure_every: Steps between diagnostics, or 0 to disable them.
@@ -58,6 +60,7 @@ class Job:
         swa: The stochastic weight average of the parameters, which is evaluated in their place. None disables it.
         micro_batch: Examples in one worker's micro-batch.
         batch_workers: Number of workers whose gradients enter one optimizer step, or None for all of ``mesh``.
+        stages: The model's pipeline stages, or none if it is not split.
     """
 
     task: Task
@@ -89,6 +92,12 @@ class Job:
     swa: SWASettings | None = None
     micro_batch: int = 1
     batch_workers: int | None = None
+    stages: tuple[StageTask, ...] = ()
+
+    @property
+    def stage(self) -> StageTask | None:
+        """The stage that the job trains, if it comes from :meth:`restrict_to_stage`."""
+        return self.task if isinstance(self.task, StageTask) else None
 
     @property
     def batch_size(self) -> int:
@@ -115,6 +124,10 @@ class Job:
         """Return the job of one independently training replica, whose parameters a schedule also changes."""
         shards = self.mesh.shards
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
+
+    def restrict_to_stage(self, index: int) -> Job:
+        """Return the job of one pipeline stage, for workers from :meth:`Worker.within_stage`."""
+        return replace(self, task=self.stages[index], stages=())
 
     def layout(self) -> Layout:
         task, rule, mesh = self.task, self.rule, self.mesh

@@ -22,13 +22,13 @@ from simdist.parallelism.grad_reduction import CompressionStates, PendingReducti
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
+from simdist.parallelism.pipeline.passes import PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
 from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import WorkerState as WorkerState
 from simdist.program import Worker, together
 from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Report
-from simdist.program.state_serialization import iter_tensors
 from simdist.program.worker import Gradients
 
 #: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
@@ -70,6 +70,7 @@ class Replica(ReplicaEvaluation):
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
         #: The full initial parameters, which the workers of a process share until the first of them trains.
         self._initial: Values | None = None
+        self._stage_passes = None if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
@@ -99,18 +100,74 @@ class Replica(ReplicaEvaluation):
         step: int,
         hook: GradientHook | None = None,
         data_shard: int | None = None,
+        pipeline: PipelineStep | None = None,
     ) -> tuple[WorkerState, Report]:
-        """Run one training step, without validation, and report the mean training loss before the update."""
+        """Run one training step, without validation, and report the mean training loss before the update.
+
+        If the job is one stage of a pipeline, ``pipeline`` holds its options, and only the last stage reports a loss.
+        """
         job, self._initial = self.job, None
+        if self._stage_passes is None:
+            state, reduced, losses = await self._run_passes(worker, state, step, data_shard)
+        else:
+            state, reduced, losses = await self._run_stage(worker, state, step, data_shard, pipeline or PipelineStep())
+        memories, buffers = state.memories, state.buffers
+        norm = None
+        if job.clip_grad_norm is not None:
+            own = job.clips_before_averaging
+            # Stages that do not update at the same time cannot share a norm.
+            clipper = worker if pipeline is None or pipeline.flushes else worker.without_stages()
+            reduced, norm = await clip_gradients(
+                reduced, self.layout, job.clip_grad_norm, clipper, own=own, frozen=state.still
+            )
+            if own:
+                reduced, new_memories = await self.reduction.average(reduced, memories, "grad_reduce", worker, step)
+                memories = {**memories, **new_memories}
+        if hook is not None:
+            reduced = dict(await hook(reduced))
+        # Replicas that are not in lockstep cannot all-reduce the loss, so the run averages their reports instead.
+        mesh = worker.mesh.measuring()
+        loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
+        mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in losses]
+        # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
+        del losses
+        reached: Values = {}
+        if job.told:
+            reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))
+            mean = [loss[..., 0] for loss in mean]
+        params, rules = await self.update(worker, state, reduced, reached, step)
+        previous = state.averages
+        state = WorkerState(
+            params, state.still, rules, memories, buffers, await self.averaged(worker, previous, params)
+        )
+        if job.swa is not None:
+            state = self.update_average(worker, state, previous, step)
+            if job.updates_average(step):
+                await self._simulate_averaging(worker, previous)
+        if job.measures(step):
+            await self.reduction.audit(memories, worker.measuring(True))
+        report: Report = {
+            "train_loss": torch.stack(mean).sum(0) if len(mean) > 1 else mean[0],
+            "val_loss": None,
+            "lr": job.lr(job.rule, step),
+        }
+        if job.stage is not None and not job.stage.is_last:
+            report["train_loss"] = None
+        if norm is not None:
+            report["grad_norm"] = norm
+        return state, report
+
+    async def _run_passes(
+        self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
+    ) -> tuple[WorkerState, Values, list[Any]]:
+        """Return the state after forward and backward, the reduced gradient shards and the deferred losses."""
+        job = self.job
         local = self.local(state, state.params)
         reduced: Values = {}
         losses = []
         memories, buffers = state.memories, state.buffers
         for micros in job.rounds:
-            if buffers or self.constants:
-                # DDP does not broadcast frozen parameters that a module updates itself, such as EMA weights.
-                broadcast_buffers = {name: x for name, x in buffers.items() if name not in self.layout.still}
-                buffers = {**buffers, **await synchronised(broadcast_buffers, self.constants, worker)}
+            buffers = await self._broadcast_buffers(worker, buffers)
             gradients: Gradients | None = None
             for micro in micros:
                 full = await self.forward(worker, local)
@@ -137,44 +194,30 @@ class Replica(ReplicaEvaluation):
                 local = {**local, **await self.kept(worker, local, mutable_params, after)}
         if self.bounded:
             state = state._replace(params=self.layout.stack(local))
-        norm = None
-        if job.clip_grad_norm is not None:
-            own = job.clips_before_averaging
-            reduced, norm = await clip_gradients(reduced, self.layout, job.clip_grad_norm, worker, own=own)
-            if own:
-                reduced, new_memories = await self.reduction.average(reduced, memories, "grad_reduce", worker, step)
-                memories = {**memories, **new_memories}
-        if hook is not None:
-            reduced = dict(await hook(reduced))
-        # Replicas that are not in lockstep cannot all-reduce the loss, so the run averages their reports instead.
-        mesh = worker.mesh.measuring()
-        loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
-        mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in losses]
-        # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
-        del gradients, losses
-        reached: Values = {}
-        if job.told:
-            reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))
-            mean = [loss[..., 0] for loss in mean]
-        params, rules = await self.update(worker, state, reduced, reached, step)
-        previous = state.averages
-        state = WorkerState(
-            params, state.still, rules, memories, buffers, await self.averaged(worker, previous, params)
+        return state._replace(memories=memories, buffers=buffers), reduced, losses
+
+    async def _run_stage(
+        self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep
+    ) -> tuple[WorkerState, Values, list[Any]]:
+        """Like :meth:`_run_passes`, for a pipeline stage, which reduces its gradients after its last backward pass."""
+        assert self._stage_passes is not None
+        local, buffers = self.local(state, state.params), await self._broadcast_buffers(worker, state.buffers)
+        gradients = await self._stage_passes.run(worker, local, buffers, step, data_shard, pipeline)
+        packed = self.packed(gradients, worker)
+        gradients.release()
+        reduced, memories = await self.backward(worker, local, packed, state.memories, step, computes=False)
+        return (
+            state._replace(memories=state.memories | memories, buffers=gradients.buffers()),
+            reduced,
+            [gradients.loss()],
         )
-        if job.swa is not None:
-            state = self.update_average(worker, state, previous, step)
-            if job.updates_average(step):
-                await self._simulate_averaging(worker, previous)
-        if job.measures(step):
-            await self.reduction.audit(memories, worker.measuring(True))
-        report: Report = {
-            "train_loss": torch.stack(mean).sum(0) if len(mean) > 1 else mean[0],
-            "val_loss": None,
-            "lr": job.lr(job.rule, step),
-        }
-        if norm is not None:
-            report["grad_norm"] = norm
-        return state, report
+
+    async def _broadcast_buffers(self, worker: Worker, buffers: Values) -> Values:
+        if not (buffers or self.constants):
+            return buffers
+        # DDP does not broadcast frozen parameters that a module updates itself, such as EMA weights.
+        broadcast = {name: x for name, x in buffers.items() if name not in self.layout.still}
+        return {**buffers, **await synchronised(broadcast, self.constants, worker)}
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
         """Return the shards of trainable parameters that forward modified in place, updated with worker 0's changes."""
@@ -216,17 +259,26 @@ class Replica(ReplicaEvaluation):
         return buffers
 
     async def backward(
-        self, worker: Worker, local: Values, packed: dict[Any, Any], memories: CompressionStates, step: int
+        self,
+        worker: Worker,
+        local: Values,
+        packed: dict[Any, Any],
+        memories: CompressionStates,
+        step: int,
+        computes: bool = True,
     ) -> tuple[Values, CompressionStates]:
-        """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete."""
+        """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete.
+
+        Without ``computes``, only reduce them.
+        """
         reduced: Values = {}
         new: CompressionStates = {}
         crossings: dict[tuple[Piece, ...], PendingReduction] = {}
         for segment in self.layout.passes.backward:
             unit = segment.unit
-            for needed in segment.gathers:
+            for needed in segment.gathers if computes else ():
                 await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))
-            if segment.runs:
+            if segment.runs and computes:
                 await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
             if not (segment.completes and packed):
                 continue
@@ -253,6 +305,7 @@ class Replica(ReplicaEvaluation):
 
     # -- updates ------------------------------------------------------------------------------------------------------
 
+    @uniform
     async def update(
         self, worker: Worker, state: WorkerState, reduced: Values, reached: Values, step: int
     ) -> tuple[list[Tensor], list[Any]]:
@@ -308,27 +361,6 @@ class Replica(ReplicaEvaluation):
         nbytes = sum(share * worker.ops.own_bytes(x) for share, x in zip(real, averages, strict=True))
         averaging, what = worker.labelled("averages"), "ema" if self.job.swa is None else "swa"
         await averaging.compute(3.0 * numel, what, memory_bytes=3 * nbytes, work="elementwise", kernels=1)
-
-    def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
-        """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`).
-
-        The padding of stacked parameters is reported separately, because it is an artifact of this implementation.
-        """
-        sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
-        sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
-        averages: Sequence[Tensor | None] = state.averages or [None] * len(state.params)
-        for a, x, rule, average in zip(self.layout.assignments, state.params, state.rules, averages, strict=True):
-            for kind, tensors in (("parameters", [x]), ("optimizer_state", iter_tensors([rule, average]))):
-                for tensor in tensors:
-                    size = worker.ops.own_bytes(tensor)
-                    # Only tensors with one entry per stacked matrix contain padding.
-                    padding = a.stack.padding * size if tensor.ndim and tensor.shape[0] == a.stack.count else 0.0
-                    sizes[kind] += size - padding
-                    sizes["stack_padding"] += padding
-        sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state.memories)))
-        if state.buffers:
-            sizes["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))
-        return sizes
 
 
 def _blend(averages: Sequence[Tensor], params: Sequence[Tensor], decay: float) -> list[Tensor]:

@@ -1,20 +1,24 @@
-"""Validation of a model replica and access to its full parameters. Neither costs bytes or simulated time."""
+"""Inspection of a model replica: its validation loss, full parameters and memory. None costs bytes or time."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout, Values
+from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
+from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica_statistics import average_buffers
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
 from simdist.program.offers import uniform
 from simdist.program.program import Report
+from simdist.program.state_serialization import iter_tensors
 
 
 class ReplicaEvaluation:
@@ -33,10 +37,24 @@ class ReplicaEvaluation:
         task, world = self.job.task, worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
         buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
+        if self.job.stage is not None:
+            return await self._evaluate_stages(worker, self.job.stage, params, buffers)
         buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
         ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
         losses: Tensor = await world.sum(ops.evaluate(task.judge, params, buffers, task.validation))
         return losses.mean(-1)
+
+    async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Tensor:
+        """Return the validation loss of the assembled model, without codecs. The stages share the batches."""
+        task, mesh = stage.split.whole, worker.mesh.measuring()
+        if any(x.is_meta for x in params.values()):
+            return torch.empty((), device="meta")
+        params, buffers = await assemble_params(worker, stage, params), await assemble_buffers(worker, stage, buffers)
+        buffers |= await recompute_norm_statistics(replace(self.job, task=task), worker, params, buffers)
+        batches = list(task.validation)[stage.index :: mesh.stages.size]
+        losses = await mesh.workers.sum(worker.ops.evaluate(task.judge, params, buffers, batches))
+        total: Tensor = await mesh.stages.sum(losses.sum())
+        return total / len(task.validation)
 
     @uniform
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
@@ -98,3 +116,24 @@ class ReplicaEvaluation:
         for unit in self.layout.units:
             full |= await self.layout.gather(unit, local, measuring)
         return full
+
+    def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
+        """Return the bytes kept between steps, by category (see :meth:`simdist.program.program.Program.held`).
+
+        The padding of stacked parameters is reported separately, because it is an artifact of this implementation.
+        """
+        sizes = dict.fromkeys(("parameters", "optimizer_state", "stack_padding", "compression_memory"), 0.0)
+        sizes["parameters"] = float(sum(worker.ops.own_bytes(x) for x in state.still.values()))
+        averages: Sequence[Tensor | None] = state.averages or [None] * len(state.params)
+        for a, x, rule, average in zip(self.layout.assignments, state.params, state.rules, averages, strict=True):
+            for kind, tensors in (("parameters", [x]), ("optimizer_state", iter_tensors([rule, average]))):
+                for tensor in tensors:
+                    size = worker.ops.own_bytes(tensor)
+                    # Only tensors with one entry per stacked matrix contain padding.
+                    padding = a.stack.padding * size if tensor.ndim and tensor.shape[0] == a.stack.count else 0.0
+                    sizes[kind] += size - padding
+                    sizes["stack_padding"] += padding
+        sizes["compression_memory"] = float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state.memories)))
+        if state.buffers:
+            sizes["buffers"] = float(sum(worker.ops.own_bytes(x) for x in state.buffers.values()))
+        return sizes

@@ -48,5 +48,6 @@ async def measure_replica_drift(worker: Worker, shards: Sequence[Tensor]) -> Ten
         squares.append(torch.linalg.vector_norm(mean, dim=-1).double().square())
     deviation = await mesh.shards.sum(await mesh.replicas.mean(sum(deviations[1:], deviations[0])))
     square = await mesh.shards.sum(sum(squares[1:], squares[0]))
+    deviation, square = await mesh.stages.sum(deviation), await mesh.stages.sum(square)
     drift: Tensor = torch.where(deviation > 0, deviation / square, 0.0).sqrt()
     return drift

@@ -20,6 +20,8 @@ from simdist.engines.worker_partition import count_stackable_blocks, split_into_
 from simdist.errors import InputError, trap_exit
 from simdist.machine.cpu_load import warn_if_cpu_busy
 from simdist.parallelism import Compressions, Precision
+from simdist.parallelism.pipeline.program import StagedProgram
+from simdist.parallelism.pipeline.split import split_model
 from simdist.parallelism.weight_averaging import NormRecomputingProgram
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
@@ -135,7 +137,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     job = Job(
         task=task,
         rule=scenario.optimizer,
-        mesh=scenario.mesh.shape,
+        mesh=scenario.mesh.shape.per_stage,
         steps=scenario.steps,
         seed=scenario.seed,
         lr_schedule=scenario.lr_schedule,
@@ -162,6 +164,9 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         micro_batch=batch if isinstance(batch, int) else task.samples_per_step,
     )
     job = replace(job, batch_workers=scenario.schedule.count_batch_workers(job))
+    if (stages := scenario.mesh.stages) > 1:
+        in_flight = functools.partial(scenario.schedule.count_in_flight, stages=stages, micro_batches=job.accumulate)
+        job = replace(job, stages=split_model(task, stages, scenario.mesh.split_at, in_flight))
     notes = review_settings(scenario, job, planned)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
     return replace(job, notes=tuple(notes))
@@ -267,7 +272,10 @@ def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> l
 
 def build_program(scenario: Scenario, job: Job) -> Program:
     """Return the training loop that each worker runs, as defined by the scenario's schedule (such as DiLoCo)."""
-    program = adapt_program(scenario.schedule.build_program(job))
+    if job.stages:
+        program: Program = StagedProgram(job, lambda stage: adapt_program(scenario.schedule.build_program(stage)))
+    else:
+        program = adapt_program(scenario.schedule.build_program(job))
     needs_norms = job.swa is not None and job.task.buffers() and not program.recomputes_norms
     return NormRecomputingProgram(program, job) if needs_norms else program
 

@@ -32,7 +32,7 @@ def partition_task(scenario: Scenario, task: Task) -> None:
         InputError: If the data cannot be divided in this way.
     """
     partition, mesh = _get_partition(scenario), scenario.mesh.shape
-    workers = range(scenario.schedule.server_replicas * mesh.shards, scenario.workers)
+    workers = range(scenario.schedule.server_replicas * mesh.shards, mesh.per_stage.workers)
     if partition is None or not workers:  # the schedule rejects a mesh of servers only
         return
     count = _count_shards(partition, scenario)

@@ -130,6 +130,7 @@ class Scenario(Settings):
         label: name of the method in tables and figures, shared by all seeds of that method.
         dtype: dtype of the parameters and optimizer state, and of everything else unless ``precision`` is set.
         accumulate: number of micro-batches of size ``workload.batch`` per worker and step; the loss is their mean.
+            With ``mesh.stages``, they flow through the pipeline.
         accumulate_sync: when gradients are reduced: after the ``last`` micro-batch only (as with DDP's ``no_sync`` or
             FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch.
         clip_grad_norm: maximum global gradient norm, over all parameters and shards, applied before the update.
@@ -179,7 +180,7 @@ class Scenario(Settings):
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:
         workers, engine = self.workers, self.engine
-        mesh = f"{self.mesh.replicas} x {self.mesh.shards} = {workers} workers"
+        mesh = self.mesh.describe_size()
         if engine.actors is not None and engine.actors > workers:
             raise ValueError(f"engine.actors: got {engine.actors} for {mesh}; expected at most one actor per worker")
         per_actor = engine.workers_per_actor
@@ -192,7 +193,7 @@ class Scenario(Settings):
             )
         self.compression.check_mesh(self.mesh, self.schedule.name, self.schedule.compresses)
         if self.attack is not None:
-            run_section_check("attack", self.attack.check_workers, workers)
+            run_section_check("attack", self.attack.check_workers, self.mesh.shape.per_stage.workers)
         check_training(self)
         check_timing_config(self, self.schedule.timeless)
         check_lockstep(self)
@@ -212,7 +213,7 @@ class Scenario(Settings):
     def lockstep_by_default(self) -> bool:
         """Whether the schedule and the optimizer make all workers issue the same operations."""
         independent = self.schedule.differs and self.mesh.replicas > 1
-        return self.schedule.uniform and not (independent and self.optimizer.adapts_costs)
+        return self.schedule.uniform and self.mesh.stages == 1 and not (independent and self.optimizer.adapts_costs)
 
     @property
     def codecs(self) -> dict[str, str]:
@@ -225,6 +226,8 @@ class Scenario(Settings):
             # A low-precision Gram matrix loses the small singular values.
             "statistics": self.dtype if self.dtype == "float64" else "float32",
         }
+        if self.mesh.stages > 1:
+            dtypes |= dict.fromkeys(("activations", "activation_grads"), self.computes_in)
         configured = self.wire.model_dump(exclude_none=True)
         return {**{kind: native(format_) for kind, format_ in dtypes.items()}, **configured}
 
@@ -348,7 +351,7 @@ def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     """Raise InputError if the optimizer cannot update a trainable matrix of the FSDP ``units`` on this mesh."""
-    mesh = scenario.mesh.shape
+    mesh = scenario.mesh.shape.per_stage
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:
             check_parameter(scenario.optimizer, param.shape, param.name, mesh)

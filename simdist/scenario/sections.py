@@ -41,6 +41,9 @@ class WireSettings(Settings):
             together with the matrices.
         outer: codec for the parameter changes that replicas exchange under a local-update schedule. Null uses
             ``grads``, which also applies to the gradients within a replica.
+        activations: codec for the activations that a pipeline stage sends to the next one. Null uses the dtype of the
+            forward pass.
+        activation_grads: codec for the gradients of those activations. Null uses the same dtype.
     """
 
     params: Codec | None = None
@@ -49,6 +52,8 @@ class WireSettings(Settings):
     statistics: Codec | None = None
     vectors: Codec | None = None
     outer: Codec | None = None
+    activations: Codec | None = None
+    activation_grads: Codec | None = None
 
 
 class PrecisionSettings(Settings):

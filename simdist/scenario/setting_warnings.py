@@ -55,6 +55,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *review_clipping(scenario.schedule.averages("shards", job)),
         *_note_auxiliary(scenario.optimizer, updated),
         *_note_compression(scenario, job),
+        *_note_stages(scenario, job),
         *_note_mesh(scenario, scenario.schedule.averages("shards", job)),
         *find_method_deviations(scenario, job),
         *_note_frozen(task),
@@ -70,13 +71,28 @@ def _note_repeats(scenario: Scenario, task: Task) -> Iterator[str]:
     batch = getattr(scenario.workload, "batch", None)
     if task.examples is None or batch is None:
         return
-    per_step = scenario.workers * scenario.accumulate * batch
+    workers = scenario.mesh.shape.per_stage.workers
+    per_step = workers * scenario.accumulate * batch
     if task.examples < per_step:
         micros = f" x {scenario.accumulate} micro-batches" if scenario.accumulate > 1 else ""
         yield (
-            f"workload.batch: {batch} x {scenario.workers} workers{micros} is {per_step} examples per step, but the "
+            f"workload.batch: {batch} x {workers} workers{micros} is {per_step} examples per step, but the "
             f"training data has {task.examples}, so a step repeats examples (workload.repeat: true hides this note)"
         )
+
+
+def _note_stages(scenario: Scenario, job: Job) -> Iterator[str]:
+    stages, micros = scenario.mesh.stages, scenario.accumulate
+    for key in ("activations", "activation_grads"):
+        if stages == 1 and getattr(scenario.wire, key) is not None:
+            yield f"wire.{key}: {getattr(scenario.wire, key)} has no effect because mesh.stages is 1"
+    if job.stages and job.stages[0].in_flight < stages:
+        yield (
+            f"accumulate: {micros} micro-batches cannot fill {stages} stages, which idle for at least "
+            f"{(stages - 1) / (micros + stages - 1):.0%} of a step; raise accumulate and lower workload.batch"
+        )
+    if job.stages and job.compressions.whole:
+        yield f"compression.replicas: each of the {stages} stages compares only its own gradients"
 
 
 def _check_buffers(scenario: Scenario, task: Task) -> None:

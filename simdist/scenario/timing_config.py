@@ -26,14 +26,19 @@ OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy
 
 
 class MeshSettings(Settings):
-    """The worker mesh of R replicas by F shards: DDP is R x 1, FSDP is 1 x F, and HSDP is R x F.
+    """The worker mesh of R replicas, P pipeline stages and F shards. DDP has only replicas, and FSDP only shards.
 
     Attributes:
         replicas: number of copies of the model, R.
-        shards: number of workers across which each copy is sharded, F.
-        workers: optional total number of workers; if set, it must equal replicas x shards.
+        shards: number of workers across which each copy, or each of its stages, is sharded, F.
+        stages: number of pipeline stages into which each copy is split, P; a step has ``accumulate`` micro-batches
+            (docs/pipelines.md).
+        split_at: the FSDP units with which the stages after the first begin, such as ``[blocks.3]``. Null balances the
+            stages' FLOPs.
+        workers: optional total number of workers; if set, it must equal replicas x stages x shards.
         reshard_after_forward: whether an FSDP unit is freed after the forward pass and gathered again for the backward
-            pass; null uses the FSDP2 default, which reshards all units except the root.
+            pass; null uses the FSDP2 default, which reshards all units except the root. Pipeline stages gather once per
+            step unless this is true.
         gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
             pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
             together after the backward pass, crossing the slow links once. Null selects ``once`` if the optimizer
@@ -47,6 +52,8 @@ class MeshSettings(Settings):
 
     replicas: PositiveInt = 1
     shards: PositiveInt = 1
+    stages: PositiveInt = 1
+    split_at: tuple[str, ...] | None = None
     workers: PositiveInt | None = None
     reshard_after_forward: bool | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
@@ -54,17 +61,28 @@ class MeshSettings(Settings):
 
     @model_validator(mode="after")
     def _check_workers(self) -> MeshSettings:
-        WORKER_LIMIT.check(self.replicas * self.shards, f"{self.replicas} replicas x {self.shards} shards")
-        if self.workers is not None and self.workers != self.replicas * self.shards:
+        shape = self.shape
+        WORKER_LIMIT.check(shape.workers, str(shape))
+        if self.workers is not None and self.workers != shape.workers:
             raise ValueError(
-                f"got workers {self.workers} with {self.replicas} replicas x {self.shards} shards; "
-                f"expected workers {self.replicas * self.shards}, or a mesh whose product is {self.workers}"
+                f"got workers {self.workers} with {shape}; "
+                f"expected workers {shape.workers}, or a mesh whose product is {self.workers}"
+            )
+        if self.split_at is not None and len(self.split_at) != self.stages - 1:
+            raise ValueError(
+                f"got split_at {list(self.split_at)} with stages {self.stages}; expected stages "
+                f"{len(self.split_at) + 1}, or one unit for each stage after the first"
             )
         return self
 
+    def describe_size(self) -> str:
+        """Return the mesh's size as a product, such as ``2 x 4 = 8 workers``."""
+        stages = f" x {self.stages}" if self.stages > 1 else ""
+        return f"{self.replicas}{stages} x {self.shards} = {self.shape.workers} workers"
+
     @property
     def shape(self) -> MeshShape:
-        return MeshShape(self.replicas, self.shards)
+        return MeshShape(self.replicas, self.shards, self.stages)
 
 
 def _check_collectives(network: Topology) -> Topology:
@@ -135,7 +153,7 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
         timeless: whether training results are independent of simulated time, such as the order in which messages arrive
             (:class:`simdist.schedules.schedule.Schedule`).
     """
-    mesh = f"{timed.mesh.replicas} x {timed.mesh.shards} = {timed.workers} workers"
+    mesh = timed.mesh.describe_size()
     for worker in timed.compute.speeds:
         if worker >= timed.workers:
             raise ValueError(
@@ -145,6 +163,11 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
         raise ValueError(
             f"compute.profile: got {timed.compute.profile!r} with a schedule that depends on message arrival order, "
             "so its steps are not known in advance; expected compute.profile: null"
+        )
+    if timed.compute.profile is not None and timed.mesh.stages > 1:
+        raise ValueError(
+            f"compute.profile: got {timed.compute.profile!r} with mesh.stages {timed.mesh.stages}, but a profile times "
+            "one worker's pass through the whole model; expected compute.profile: null, and compute.mfu for the speed"
         )
     if (reason := timed.overlap.problem(timed.mesh.shards, timeless)) is not None:
         raise ValueError(f"overlap.policy: {reason}")

@@ -60,6 +60,7 @@ def check_training(scenario: Any) -> None:
             f"wire.outer: got {scenario.wire.outer!r} with schedule {scenario.schedule.name!r}, which sends no "
             "parameter changes; expected null, or a local-update schedule such as 'diloco'"
         )
+    _check_stages(scenario)
     if scenario.accumulate_sync != "last" and scenario.accumulate == 1:
         raise ValueError(
             f"accumulate_sync: got {scenario.accumulate_sync!r} with one micro-batch per step, where it has no "
@@ -74,6 +75,20 @@ def check_training(scenario: Any) -> None:
         )
 
 
+def _check_stages(scenario: Any) -> None:
+    stages, schedule = scenario.mesh.stages, scenario.schedule
+    if stages > 1 and not schedule.supports_stages:
+        raise ValueError(
+            f"mesh.stages: got {stages} with schedule {schedule.name!r}, which needs the whole model on each replica; "
+            "expected 1, or a schedule such as 'pipeline' or 'diloco'"
+        )
+    if stages > 1 and scenario.accumulate_sync != "last":
+        raise ValueError(
+            f"accumulate_sync: got {scenario.accumulate_sync!r} with mesh.stages {stages}, which reduce their "
+            "gradients after the last micro-batch; expected 'last'"
+        )
+
+
 def check_lockstep(scenario: Any) -> None:
     """Reject settings that need all workers to issue the same operations, if they do not."""
     engine, schedule = scenario.engine, scenario.schedule
@@ -82,22 +97,14 @@ def check_lockstep(scenario: Any) -> None:
             f"engine.lockstep: got true with schedule {schedule.name!r}, whose workers make different requests; "
             "expected null"
         )
-    if scenario.lockstep:
-        return
-    if not schedule.uniform:
-        cause = f"schedule {schedule.name!r}, whose workers make different requests"
-    elif engine.lockstep is None:
-        cause = f"optimizer {OPTIMIZER.name(scenario.optimizer)!r}, whose messages differ between independent replicas"
-    else:
-        cause = "engine.lockstep false"
+    if engine.lockstep and scenario.mesh.stages > 1:
+        raise ValueError(
+            f"engine.lockstep: got true with mesh.stages {scenario.mesh.stages}, which make different requests; "
+            "expected null"
+        )
     if engine.stacked and not schedule.timeless:
         key = "engine.name" if engine.name == "stacked" else "engine.block"
         raise ValueError(
             f"{key}: got 'stacked' with schedule {schedule.name!r}, whose workers run one at a time in the order of "
             "simulated time; expected 'inline'"
-        )
-    if schedule.uniform and schedule.nonblocking:
-        raise ValueError(
-            f"schedule.name: got {schedule.name!r} with {cause}. Non-blocking collectives need all workers to issue "
-            "the same operations; expected a blocking schedule such as 'diloco'"
         )

@@ -30,6 +30,7 @@ from simdist.schedules.local.slowmo import SlowMo
 from simdist.schedules.local.sparseloco import SparseLoCo
 from simdist.schedules.local.sparta import SPARTA
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
+from simdist.schedules.pipeline.synchronous import Pipeline
 from simdist.schedules.schedule import Schedule, schedules
 
 __all__ = [
@@ -57,6 +58,7 @@ __all__ = [
     "NoLoCo",
     "Outer",
     "OuterLoopState",
+    "Pipeline",
     "Program",
     "Replica",
     "Report",

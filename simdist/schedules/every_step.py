@@ -20,6 +20,7 @@ class EveryStep(Schedule):
     """Synchronous: gradients are averaged over all workers in every step."""
 
     name: str = "every_step"
+    supports_stages: ClassVar[bool] = True
     compresses: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 

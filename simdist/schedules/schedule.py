@@ -44,7 +44,7 @@ class Schedule(Settings, ABC):
     timeless: ClassVar[bool] = True
     #: If not timeless: whether straggler models count the steps in which a worker trains, not each computation.
     straggles_by_step: ClassVar[bool] = False
-    #: Whether the program calls ``worker.begin``, which requires that workers advance in lockstep.
+    #: Whether the program calls ``worker.begin``, which requires a timeless schedule.
     nonblocking: ClassVar[bool] = False
     #: False if the program keeps state outside its state value. It then gets no checkpoints and restarts from step 1.
     resumable: ClassVar[bool] = True
@@ -56,6 +56,10 @@ class Schedule(Settings, ABC):
     #: Optional training features that the schedule supports: scenario keys, and ``buffers`` for mutable model buffers.
     #: ``ema`` also stands for ``evaluation.swa``.
     trains: ClassVar[frozenset[str]] = frozenset()
+
+    #: Whether the program can train one stage of a pipeline (``mesh.stages``). It must then train only through
+    #: ``Replica.train``, once per step on every stage of a replica, and evaluate only through ``Replica``.
+    supports_stages: ClassVar[bool] = False
 
     #: Whether replicas have their own parameters between synchronizations, so that each can be evaluated separately.
     differs: ClassVar[bool] = False
@@ -105,6 +109,10 @@ class Schedule(Settings, ABC):
     def count_batch_workers(self, job: Job) -> int:
         """Return the number of workers whose gradients enter one optimizer step, for ``lr_schedule.scaling``."""
         return self.averages("shards", job).mesh.workers
+
+    def count_in_flight(self, stage: int, stages: int, micro_batches: int) -> int:
+        """Return how many micro-batches ``stage`` may have between forward and backward. The default gives 1F1B."""
+        return min(micro_batches, stages - stage)
 
     def review(self, job: Job) -> list[str]:
         """Return warnings about settings that are valid but defeat the method, to show before the run."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -29,6 +29,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
 
 VOCABULARY = 256
@@ -180,13 +181,24 @@ class ByteGPTTask(Task):
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
         """Return the mean next-byte cross entropy, in nats per byte."""
-        (tokens,) = batch
-        x = F.embedding(tokens[:, :-1], params["embed"])
+        return run_layers(self.list_layers(), params, batch)
+
+    def list_layers(self) -> list[Layer]:
+        shape = self.settings.batch, self.settings.context, self.settings.width
+        blocks = [
+            Layer(tuple(spec.name for spec in unit.params), partial(self._run_block, f"{unit.name}."), shape)
+            for unit in self.units[1:]
+        ]
+        embedding = Layer(("embed",), lambda params, x, batch: F.embedding(batch[0][:, :-1], params["embed"]), shape)
+        return [embedding, *blocks, Layer(("norm", "head"), self._run_head)]
+
+    def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
         if x.dtype not in self._tables:
             self._tables[x.dtype] = _tables(self.settings, x.dtype, self._device)
-        for i in range(self.settings.depth):
-            x = _block(self.settings, self._tables[x.dtype], params, f"blocks.{i}.", x)
-        return parts.cross_entropy(_read_out(params, x), tokens[:, 1:], self.output_dtype)
+        return _block(self.settings, self._tables[x.dtype], params, prefix, x)
+
+    def _run_head(self, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
+        return parts.cross_entropy(_read_out(params, x), batch[0][:, 1:], self.output_dtype)
 
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         dtype = dtype or self._dtype

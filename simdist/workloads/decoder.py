@@ -26,6 +26,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
 
 #: Standard deviation of the initial weights, as in GPT-2.
@@ -229,16 +230,29 @@ class DecoderTask(Task):
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
         """Return the mean next-token cross entropy, in nats."""
-        (tokens,) = batch
+        return run_layers(self.list_layers(), params, batch)
+
+    def list_layers(self) -> list[Layer]:
         settings = self.settings
-        x = _embed(settings, params, tokens[:, :-1])
+        shape, root = (settings.batch, settings.context, settings.width), self.units[0].params
+        inputs = tuple(spec.name for spec in root if spec.role == "embedding")
+        outputs = tuple(spec.name for spec in root if spec.role != "embedding") + inputs[: settings.tied]
+        blocks = [
+            Layer(tuple(spec.name for spec in unit.params), partial(self._run_block, f"{unit.name}."), shape)
+            for unit in self.units[1:]
+        ]
+        embedding = Layer(inputs, lambda params, x, batch: _embed(settings, params, batch[0][:, :-1]), shape)
+        return [embedding, *blocks, Layer(outputs, self._run_head)]
+
+    def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
         if x.dtype not in self._tables:
-            self._tables[x.dtype] = _tables(settings, x.dtype, self._device)
+            self._tables[x.dtype] = _tables(self.settings, x.dtype, self._device)
         tables = self._tables[x.dtype]
-        run = _block(settings, tables, parts.make_unfused_attention(tables.mask))
-        for i in range(settings.depth):
-            x = run(parts.select_params(params, f"blocks.{i}."), x)
-        return parts.cross_entropy(_read_out(settings, params, x), tokens[:, 1:], self.output_dtype)
+        run = _block(self.settings, tables, parts.make_unfused_attention(tables.mask))
+        return run(parts.select_params(params, prefix), x)
+
+    def _run_head(self, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
+        return parts.cross_entropy(_read_out(self.settings, params, x), batch[0][:, 1:], self.output_dtype)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
         settings = self.settings

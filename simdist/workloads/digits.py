@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -20,6 +21,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
 from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
 
 PIXELS, CLASSES = 64, 10
@@ -115,12 +117,21 @@ class DigitsTask(Task):
 
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
         """Return the mean cross entropy, in nats."""
-        x, labels = batch
-        x = x.to(params["input.weight"].dtype)
-        for name in ("input", *(f"blocks.{i}" for i in range(self.settings.depth))):
-            x = F.relu(F.linear(x, params[f"{name}.weight"], params[f"{name}.bias"]))
-        logits = F.linear(x, params["head.weight"], params["head.bias"])
-        return F.cross_entropy(logits.to(self.output_dtype or x.dtype), labels)
+        return run_layers(self.list_layers(), params, batch)
+
+    def list_layers(self) -> list[Layer]:
+        def hidden(name: str, params: dict[str, Tensor], x: Tensor | None, batch: tuple[Tensor, ...]) -> Tensor:
+            weight = params[f"{name}.weight"]
+            return F.relu(F.linear(batch[0].to(weight.dtype) if x is None else x, weight, params[f"{name}.bias"]))
+
+        def head(params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+            logits = F.linear(x, params["head.weight"], params["head.bias"])
+            return F.cross_entropy(logits.to(self.output_dtype or x.dtype), batch[1])
+
+        names = "input", *(f"blocks.{i}" for i in range(self.settings.depth))
+        shape = self.settings.batch, self.settings.hidden
+        layers = [Layer((f"{name}.weight", f"{name}.bias"), partial(hidden, name), shape) for name in names]
+        return [*layers, Layer(("head.weight", "head.bias"), head)]
 
 
 def _load() -> tuple[Tensor, Tensor]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated
 
 import torch
@@ -19,6 +20,7 @@ from typing_extensions import Self
 from simdist.program.random import normal
 from simdist.settings import NonNegativeFloat, PositiveInt
 from simdist.workloads.flops import count_flops
+from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
 
 
@@ -139,16 +141,30 @@ class TeacherTask(Task):
         The quadratic loss is ½ Σ ||(X - X*) A^½||² + ½ ||b - b*||² for the matrices X with curvature A and the bias b.
         A star marks the optimum.
         """
-        dtype = params["matrices.0"].dtype
-        total = torch.zeros((), dtype=self.output_dtype or dtype, device=self._device)
-        for i in range(self.settings.matrices):
-            error = params[f"matrices.{i}"] - self.optimum[f"matrices.{i}"].to(dtype)
-            outer = error @ self.root_a[i].to(dtype)
-            total = total + outer.square().sum() / 2 + (batch[0][:, i].mean(0).to(dtype) * error).sum()
-        if self.settings.bias:
-            error = params["bias"] - self.optimum["bias"].to(dtype)
-            total = total + error.square().sum() / 2 + (batch[1].mean(0).to(dtype) * error).sum()
-        return total
+        return run_layers(self.list_layers(), params, batch)
+
+    def list_layers(self) -> list[Layer]:
+        """Return one layer per term of the loss. They pass on the sum so far, which has the shape [1]."""
+        names = [f"matrices.{i}" for i in range(self.settings.matrices)]
+        layers = [Layer((name,), partial(self._add_matrix_term, i), (1,)) for i, name in enumerate(names)]
+        if not self.settings.bias:
+            return layers
+        start = Layer((), lambda params, total, batch: torch.zeros(1, device=self._device), (1,))
+        return [start, *layers, Layer(("bias",), self._add_bias_term)]
+
+    def _add_matrix_term(self, i: int, params: dict[str, Tensor], total: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+        dtype = params[f"matrices.{i}"].dtype
+        if i == 0:
+            total = torch.zeros(1, dtype=self.output_dtype or dtype, device=self._device)
+        error = params[f"matrices.{i}"] - self.optimum[f"matrices.{i}"].to(dtype)
+        outer = error @ self.root_a[i].to(dtype)
+        total = total.reshape(()) + outer.square().sum() / 2 + (batch[0][:, i].mean(0).to(dtype) * error).sum()
+        return total[None] if self.settings.bias or i + 1 < self.settings.matrices else total
+
+    def _add_bias_term(self, params: dict[str, Tensor], total: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+        dtype = params["bias"].dtype
+        error = params["bias"] - self.optimum["bias"].to(dtype)
+        return total.reshape(()) + error.square().sum() / 2 + (batch[1].mean(0).to(dtype) * error).sum()
 
 
 def _units(settings: Teacher) -> tuple[Unit, ...]:

@@ -26,6 +26,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.workloads.stages import Layer, LayerStage, Stage
 
 if TYPE_CHECKING:
     from simdist.workloads.data.shards import DataShards
@@ -237,6 +238,29 @@ class Task(LegacyTask, ABC):
             dtype: The dtype of the parameters in the forward pass, or None for the run's.
         """
         return None
+
+    def list_layers(self) -> Sequence[Layer] | None:
+        """Return :meth:`loss` as a chain of layers, one per forward segment, or None if it has no such form."""
+        return None
+
+    def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
+        """Split the model into pipeline stages, by default with :meth:`list_layers`.
+
+        Args:
+            starts: For each stage after the first, the index of its first forward segment, which begins an FSDP unit.
+
+        Raises:
+            InputError: If the model cannot be split there.
+        """
+        # Inherited layers do not describe a subclass that changes the loss.
+        owner = next(cls for cls in type(self).__mro__ if {"loss", "forward", "list_layers"} & vars(cls).keys())
+        layers = self.list_layers() if "list_layers" in vars(owner) else None
+        if layers is None:
+            raise InputError(
+                f"mesh.stages: got {len(starts) + 1} for a model that cannot be split; expected 1, or that "
+                f"{type(self).__name__} implements list_layers() or split_stages()"
+            )
+        return [LayerStage(layers[first:end]) for first, end in zip((0, *starts), (*starts, None), strict=True)]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         """Return the activation memory of each segment of the forward pass (:attr:`stretches`), or None if unknown.

@@ -36,14 +36,21 @@ def count_muloco_bytes(elements):
 
 
 class Case(NamedTuple):
-    """Settings under which a schedule communicates within STEPS steps, and the bytes then sent between replicas."""
+    """Settings under which a schedule communicates within STEPS steps, and the bytes then sent outside of shard groups.
+
+    ``changes`` replaces sections of the scenario; a schedule that needs its own ``workload`` supports no other kind.
+    """
 
     settings: dict
     sent: int
     shards: int = SHARDS
+    changes: dict | None = None
 
 
 EVERY = {"every": 3}
+#: Two replicas of two stages. Each of a step's three micro-batches passes one number each way per replica and shard.
+STAGED = {"mesh": {"replicas": 2, "stages": 2, "shards": SHARDS}, "accumulate": 3}
+BOUNDARY = STEPS * 3 * 2 * SHARDS * 2 * 8
 CASES = {
     "every_step": Case({}, 7 * all_reduce(MODEL)),
     "lookahead": Case(EVERY, 7 * all_reduce(MODEL)),
@@ -78,6 +85,7 @@ CASES = {
     "async_server": Case({}, (7 + 2) * 2 * MODEL, shards=1),
     # Three replicas push three times and pull twice; the fourth hosts the server.
     "async_local_sgd": Case(EVERY, 3 * (3 + 2) * MODEL),
+    "pipeline": Case({"order": "gpipe"}, BOUNDARY + 7 * all_reduce(MODEL, 2), changes=STAGED),
 }
 TIMELESS = [name for name in CASES if schedules.get(name).timeless]
 DEVICE = {"device": "custom", "peak_flops": 1e7, "mfu": 1.0}
@@ -101,7 +109,7 @@ def configure(name, **changes):
         "compute": DEVICE,
         "evaluation": {"every": 3},
     }
-    return Scenario.from_dict({**settings, **changes})
+    return Scenario.from_dict({**settings, **(CASES[name].changes or {}), **changes})
 
 
 @pytest.fixture
@@ -194,7 +202,7 @@ def build_dataset():
 
 
 @pytest.mark.sample(2)
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [name for name, case in CASES.items() if "workload" not in (case.changes or {})])
 def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
     workload = {"name": "module", "model": build_normalized_model, "dataset": build_dataset, "batch": 4}
     schedule = {"name": name, **{key: x for key, x in CASES[name].settings.items() if key != "max_batch"}}
@@ -222,7 +230,8 @@ ADAPTIVE = {"optimizer": {"name": "ada_orth_dion", "lr": 0.02}}
     ("name", "changes", "key"),
     [
         ("async_local_sgd", {"engine": {"name": "stacked"}}, "engine.name"),
-        ("streaming_diloco", ADAPTIVE, "schedule.name"),
+        ("async_local_sgd", STAGED, "mesh.stages"),
+        ("pipeline", {"engine": {"lockstep": True}}, "engine.lockstep"),
         ("every_step", {"wire": {"outer": "bf16"}}, "wire.outer"),
         ("gossip", {"engine": {"lockstep": True}}, "engine.lockstep"),
         (

@@ -56,6 +56,7 @@ _PHRASES = {
     "lr_schedule.shape": "{} learning rate",
     "mesh.replicas": "{} replicas",
     "mesh.shards": "{} shards",
+    "mesh.stages": "{} stages",
     "network.bandwidth": "{}",
     "network.topology": "{}",
     "optimizer.mu": "momentum {}",

@@ -94,7 +94,7 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
             except InputError as error:
                 left_out[run.label] = str(error)
                 continue
-            workload, samples = _describe_workload(run.scenario, scenario.workers)
+            workload, samples = _describe_workload(run.scenario, scenario.mesh.shape.per_stage.workers)
             workloads.add(workload)
             if lacks_costs(program):
                 without_costs.append(run.label)

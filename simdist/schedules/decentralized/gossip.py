@@ -45,6 +45,7 @@ class Gossip(Schedule):
     order: Literal["adapt_combine", "combine_adapt"] = "combine_adapt"
 
     uniform: ClassVar[bool] = False
+    supports_stages: ClassVar[bool] = True
     differs: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
 

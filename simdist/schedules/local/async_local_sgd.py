@@ -48,6 +48,7 @@ class AsyncLocalSGD(LocalSchedule):
     server: NonNegativeInt = 0
 
     uniform: ClassVar[bool] = False
+    supports_stages: ClassVar[bool] = False
     timeless: ClassVar[bool] = False
     # The evaluated model is the server's, which keeps no average.
     trains: ClassVar[frozenset[str]] = LocalSchedule.trains - {"ema"}

@@ -21,6 +21,7 @@ from simdist.schedules.schedule import Schedule
 class LocalSchedule(Schedule):
     """Base class for schedules whose replicas each run the scenario's optimizer on their own FSDP shards."""
 
+    supports_stages: ClassVar[bool] = True
     compresses: ClassVar[bool] = True
     differs: ClassVar[bool] = True
     sends_changes: ClassVar[bool] = True

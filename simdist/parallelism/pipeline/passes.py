@@ -1,0 +1,216 @@
+"""The forward and backward passes of one pipeline stage, in the order of GPipe, 1F1B or PipeDream.
+
+All three follow one rule: a stage runs forward passes while it has fewer than ``in_flight`` micro-batches that wait for
+their backward pass, and otherwise the oldest backward pass. Stage s of P (from 0) with M micro-batches per step has a
+limit of M under GPipe (Huang et al., arXiv 1811.06965) and of P - s under 1F1B (Narayanan et al., arXiv 2104.04473).
+Both flush the pipeline before each update. PipeDream (Harlap et al., arXiv 1806.03377) does not, so its micro-batches
+stay in flight across updates.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.parallelism.job import Job
+from simdist.parallelism.layout import Layout, Values
+from simdist.parallelism.pass_order import compute_backward, compute_forward
+from simdist.parallelism.pipeline import tied_weights
+from simdist.parallelism.pipeline.links import PlainLink, StageLink
+from simdist.parallelism.pipeline.stage_task import StageTask
+from simdist.program import Worker
+from simdist.program.objective import MicroBatch, RngKey
+from simdist.program.offers import uniform
+from simdist.program.worker import PackFn, UsageHint
+from simdist.workloads.stages import StagePass, Tensors
+
+
+@dataclass
+class PipelineStep:
+    """The options of one worker's step, and what it carries over to the next step. The step modifies this object.
+
+    Attributes:
+        link: How activations and their gradients are exchanged, or None for :class:`PlainLink`.
+        flushes: Whether all micro-batches finish their backward pass before the update.
+        stashes: Whether a backward pass uses the parameters of its forward pass. If not, it recomputes the forward pass
+            with the current ones.
+        waiting: The micro-batches in flight, oldest first, as plain data: their ``inputs``, the ``buffers`` and, if
+            stashed, ``params`` that their forward pass saw, and the ``step`` in which it ran.
+        borrowed: The latest tied parameters received from earlier stages.
+        graphs: The forward passes of ``waiting`` that need not be recomputed, by the micro-batch's number in the run.
+        delay: Set to the number of updates between the forward pass of the step's last micro-batch and this update.
+    """
+
+    link: StageLink | None = None
+    flushes: bool = True
+    stashes: bool = True
+    waiting: list[dict[str, Any]] = field(default_factory=list)
+    borrowed: Values = field(default_factory=dict)
+    graphs: dict[int, StagePass] = field(default_factory=dict)
+    delay: int = 0
+
+
+class StageGradients(NamedTuple):
+    """A stage's unreduced gradients of one step, as :class:`simdist.program.worker.Gradients`.
+
+    Attributes:
+        value: The loss, or zero before the last stage, followed by the usage flags of :attr:`Job.told`, if any.
+    """
+
+    gradients: Values
+    value: Tensor
+    new_buffers: Values
+
+    def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
+        return pack(self.gradients)
+
+    def loss(self) -> Tensor:
+        return self.value
+
+    def buffers(self) -> Values:
+        return self.new_buffers
+
+    def release(self) -> None:
+        self.gradients.clear()
+
+
+class StagePasses:
+    """The passes of a stage over a step's micro-batches.
+
+    As in torchtitan, a stage gathers its parameters once per step unless ``reshard_after_forward`` is true.
+    """
+
+    def __init__(self, job: Job, layout: Layout, stage: StageTask) -> None:
+        self.job, self.layout, self.stage = job, layout, stage
+        params = [param for unit in stage.units for param in unit.params]
+        #: The parameters that get a gradient, in a fixed order.
+        self._trained = dict.fromkeys(param.name for param in (*params, *stage.borrowed) if param.trained)
+        self._link = PlainLink(stage)
+
+    async def run(
+        self, worker: Worker, local: Values, buffers: Values, step: int, data_shard: int | None, options: PipelineStep
+    ) -> StageGradients:
+        """Run the backward passes of the micro-batches of ``step`` and the forward passes that precede them.
+
+        Args:
+            local: This worker's shards of the stage's parameters.
+        """
+        job, stage, link, waiting = self.job, self.stage, options.link or self._link, options.waiting
+        stage.split.release_initial()
+        count, own = job.accumulate, await self._gather(worker, local)
+        like = next(iter(own.values()))
+        horizon = count * (step if options.flushes else job.steps)
+        total: Values = {}
+        loss = like.new_zeros((), dtype=torch.promote_types(like.dtype, torch.float32))
+
+        def load(number: int) -> MicroBatch:
+            return self._load(worker, number, data_shard, like.is_meta)
+
+        for number in range((step - 1) * count, step * count):
+            while (ahead := number + len(waiting)) < min(number + stage.in_flight, horizon):
+                if ahead % count == 0:
+                    await tied_weights.lend_weights(worker, stage, local)
+                    borrowed = await tied_weights.borrow_weights(worker, stage)
+                    options.borrowed = {name: job.precision.computing(x) for name, x in borrowed.items()}
+                micro, params = load(ahead), own | options.borrowed
+                inputs = await link.receive(worker, "activations", micro) if stage.index else ()
+                await self._record_forward(worker, local if self._regathers and ahead > (step - 1) * count else {})
+                result = self._compute(params, buffers, inputs, micro, like)
+                stashed = params if options.stashes else None
+                waiting.append({"inputs": list(inputs), "buffers": buffers, "params": stashed, "step": step})
+                if stage.differentiated and (options.stashes or ahead < step * count):
+                    options.graphs[ahead] = result
+                buffers = result.buffers
+                if not stage.is_last:
+                    await link.send(worker, "activations", result.outputs, micro)
+                del result, inputs
+            saved = waiting.pop(0)
+            options.delay = step - saved["step"]
+            if not stage.differentiated:
+                continue
+            micro = load(number)
+            output_grads = () if stage.is_last else await link.receive(worker, "activation_grads", micro)
+            await self._record_backward(worker, local if self._regathers else {})
+            params = saved["params"] or own | options.borrowed
+            result = options.graphs.pop(number, None) or self._compute(
+                params, saved["buffers"], tuple(saved["inputs"]), micro, like
+            )
+            if stage.is_last and not like.is_meta:
+                loss = loss + (result.outputs[0] / count).to(loss.dtype)
+                output_grads = (torch.ones_like(result.outputs[0]) / count,)
+            input_grads = self._accumulate(total, *result.backward(output_grads))
+            del result, saved
+            if stage.previous is not None and stage.previous.differentiated:
+                await link.send(worker, "activation_grads", input_grads, micro)
+        return await self._complete(worker, total, own | options.borrowed, loss, buffers)
+
+    @property
+    def _regathers(self) -> bool:
+        return bool(self.job.reshard_after_forward) and self.layout.mesh.shards > 1
+
+    def _load(self, worker: Worker, number: int, data_shard: int | None, planned: bool) -> MicroBatch:
+        """Return a micro-batch by its number in the run; it is the one that an unsplit model would train on."""
+        step, micro = divmod(number, self.job.accumulate)
+        if planned:
+            return MicroBatch(None, RngKey(micro, step + 1))
+        assert worker.index is not None
+        slot = worker.index * self.job.accumulate + micro
+        return MicroBatch(
+            self.stage.worker_batch(slot, self.job.accumulate, step + 1, data_shard), RngKey(slot, step + 1)
+        )
+
+    def _compute(self, params: Values, buffers: Values, inputs: Tensors, micro: MicroBatch, like: Tensor) -> StagePass:
+        if like.is_meta:
+            outputs = tuple(like.new_empty(shape) for shape in self.stage.model.output_shapes)
+            return StagePass(outputs, buffers, lambda output_grads: (inputs, {}))
+        return self.stage.model.run(params, buffers, inputs, micro, self._trained)
+
+    def _accumulate(self, total: Values, input_grads: Tensors, gradients: Values) -> Tensors:
+        dtype = self.job.precision.reduce
+        for name, grad in gradients.items():
+            cast = grad if dtype is None else grad.to(dtype)
+            total[name] = total[name] + cast if name in total else cast
+        return input_grads
+
+    async def _complete(
+        self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values
+    ) -> StageGradients:
+        """Fill in the gradients of unused parameters, and add those that later stages computed for tied ones."""
+        if self.job.told:
+            used = total.keys() | {param.name for param, _ in self.stage.lent}
+            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in used) for name in self.job.told])])
+        for name in self._trained:
+            if name not in total:
+                total[name] = torch.zeros_like(params[name], dtype=self.job.precision.reduce)
+        await tied_weights.exchange_gradients(worker, self.stage, total)
+        return StageGradients(total, loss, buffers)
+
+    @uniform
+    async def _gather(self, worker: Worker, local: Values) -> Values:
+        """All-gather the stage's parameters, and return them in the compute dtype."""
+        called = {unit.name for segment in self.layout.passes.forward for unit in segment.gathers}
+        full: Values = {}
+        for unit in self.layout.units:
+            purpose = "param_gather" if unit.name in called else "diagnostic"
+            full |= await self.layout.gather(unit, local, worker.labelled(purpose, unit.name, "params"))
+        return {name: self.job.precision.computing(x) for name, x in full.items()}
+
+    @uniform
+    async def _record_forward(self, worker: Worker, local: Values) -> None:
+        """Simulate the time of a forward pass and, if ``local`` holds the shards, of gathering them again."""
+        for segment in self.layout.passes.forward:
+            for unit in segment.gathers if local else ():
+                await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
+            await compute_forward(worker, segment, self.job.computes_in)
+
+    @uniform
+    async def _record_backward(self, worker: Worker, local: Values) -> None:
+        """Like :meth:`_record_forward`, for a backward pass."""
+        for segment in self.layout.passes.backward:
+            for unit in segment.gathers if local else ():
+                await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
+            if segment.runs:
+                await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)

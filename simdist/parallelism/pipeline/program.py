@@ -1,0 +1,57 @@
+"""The program of a mesh with pipeline stages, in which each stage runs a schedule's program on its own part."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from simdist.parallelism.job import Job
+from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
+from simdist.program import Worker
+from simdist.program.program import Program, Report
+
+
+class StagedProgram(Program):
+    """Runs one program per stage, each on a mesh of only that stage's replicas and shards.
+
+    Args:
+        build: Returns the program for the job of one stage.
+    """
+
+    def __init__(self, job: Job, build: Callable[[Job], Program]) -> None:
+        self._stages, self._mesh = job.stages, replace(job.mesh, stages=len(job.stages))
+        self._programs = [build(job.restrict_to_stage(index)) for index in range(len(job.stages))]
+
+    def _enter(self, worker: Worker) -> tuple[Program, Worker]:
+        within = worker.within_stage(self._mesh)
+        return self._programs[within.mesh.stages.index or 0], within
+
+    async def start(self, worker: Worker) -> Any:
+        program, worker = self._enter(worker)
+        return await program.start(worker)
+
+    async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
+        program, worker = self._enter(worker)
+        return await program.step(worker, state, step)
+
+    def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
+        program, worker = self._enter(worker)
+        return program.over(worker, state, step, steps)
+
+    def held(self, worker: Worker, state: Any) -> dict[str, float]:
+        program, worker = self._enter(worker)
+        return program.held(worker, state)
+
+    def select_final_group(self, worker: Worker) -> Worker:
+        program, worker = self._enter(worker)
+        return program.select_final_group(worker)
+
+    async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
+        program, worker = self._enter(worker)
+        own, stage = await program.parameters(worker, state), self._stages[worker.mesh.stages.index or 0]
+        if own is None or any(x.is_meta for x in own.values()):
+            return None
+        return await assemble_params(worker, stage, own) | await assemble_buffers(worker, stage, own)

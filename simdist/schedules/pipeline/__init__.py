@@ -1,0 +1,1 @@
+"""Schedules for models that are split into pipeline stages (``mesh.stages``)."""

@@ -1,0 +1,109 @@
+"""The interface through which a model is split into pipeline stages, and its implementation for chains of layers."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.program.objective import MicroBatch, Params
+
+Tensors = tuple[Tensor, ...]
+
+
+class StagePass(NamedTuple):
+    """The result of a stage's forward pass over one micro-batch.
+
+    Attributes:
+        outputs: The floating-point tensors that cross to the next stage, detached. The last stage returns the loss.
+        buffers: The stage's buffers after the pass.
+        backward: Maps the gradients of ``outputs`` to those of the inputs and of the trained parameters, omitting
+            parameters that were not used. It can be called once, also after later forward passes.
+    """
+
+    outputs: Tensors
+    buffers: Params
+    backward: Callable[[Tensors], tuple[Tensors, Params]]
+
+
+class Stage(ABC):
+    """A consecutive part of a model's forward pass. Running all stages in order gives the training loss.
+
+    Attributes:
+        params: Names of the parameters that the stage uses. Tied parameters are listed by several stages.
+        buffers: Names of the stage's buffers, both those that training updates and the constant ones.
+        output_shapes: The shape of each output, for plans.
+    """
+
+    params: frozenset[str]
+    buffers: frozenset[str] = frozenset()
+    output_shapes: tuple[tuple[int, ...], ...]
+
+    @abstractmethod
+    def run(
+        self, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch, trained: Collection[str]
+    ) -> StagePass:
+        """Run the forward pass, without modifying the arguments. Equal arguments must give equal results.
+
+        Args:
+            params: The stage's full parameters, in the compute dtype.
+            inputs: The previous stage's outputs; empty for the first stage.
+            micro: The micro-batch, which every stage reads for itself.
+            trained: Names of the parameters that need gradients.
+        """
+
+
+def record_pass(
+    forward: Callable[[Params, Tensors], Tensors], params: Params, inputs: Tensors, trained: Collection[str]
+) -> StagePass:
+    """Run a function without side effects or buffers, and keep its autograd graph for the backward pass."""
+    leaves = {name: x.detach().requires_grad_(name in trained) for name, x in params.items()}
+    inputs = tuple(x.detach().requires_grad_() for x in inputs)
+    outputs, names = forward(leaves, inputs), [name for name in params if name in trained]
+
+    def backward(output_grads: Tensors) -> tuple[Tensors, Params]:
+        wanted = (*inputs, *(leaves[name] for name in names))
+        grads = torch.autograd.grad(outputs, wanted, output_grads, allow_unused=True)
+        input_grads = tuple(torch.zeros_like(x) if g is None else g for x, g in zip(inputs, grads, strict=False))
+        return input_grads, {name: g for name, g in zip(names, grads[len(inputs) :], strict=True) if g is not None}
+
+    return StagePass(tuple(x.detach() for x in outputs), {}, backward)
+
+
+class Layer(NamedTuple):
+    """One segment of the forward pass of a model that passes a single tensor from segment to segment.
+
+    Attributes:
+        params: Names of the parameters that it uses.
+        forward: Maps (parameters, the previous layer's output or None, batch) to its output, or to the loss.
+        shape: Shape of the output for one micro-batch.
+    """
+
+    params: tuple[str, ...]
+    forward: Callable[[Params, Any, Any], Tensor]
+    shape: tuple[int, ...] = ()
+
+
+def run_layers(layers: Sequence[Layer], params: Params, batch: Any, x: Tensor | None = None) -> Tensor:
+    """Return the output of consecutive layers for the input ``x``."""
+    for layer in layers:
+        x = layer.forward(params, x, batch)
+    assert x is not None
+    return x
+
+
+class LayerStage(Stage):
+    """A stage that consists of consecutive layers."""
+
+    def __init__(self, layers: Sequence[Layer]) -> None:
+        self.layers = tuple(layers)
+        self.params = frozenset(name for layer in layers for name in layer.params)
+        self.output_shapes = (layers[-1].shape,)
+
+    def run(
+        self, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch, trained: Collection[str]
+    ) -> StagePass:
+        return record_pass(lambda p, x: (run_layers(self.layers, p, micro.data, *x),), params, inputs, trained)
