@@ -167,6 +167,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     if (stages := scenario.mesh.stages) > 1:
         in_flight = functools.partial(scenario.schedule.count_in_flight, stages=stages, micro_batches=job.accumulate)
         job = replace(job, stages=split_model(task, stages, scenario.mesh.split_at, in_flight))
+    job = scenario.schedule.adapt_job(job)
     notes = review_settings(scenario, job, planned)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))
     return replace(job, notes=tuple(notes))

@@ -114,6 +114,16 @@ class Schedule(Settings, ABC):
         """Return how many micro-batches ``stage`` may have between forward and backward. The default gives 1F1B."""
         return min(micro_batches, stages - stage)
 
+    def adapt_job(self, job: Job) -> Job:
+        """Return ``job`` with the model that the method trains, if it constrains or extends the workload's.
+
+        Called once, after the model is split into stages. The default returns ``job`` unchanged.
+
+        Raises:
+            InputError: If the method does not support the model.
+        """
+        return job
+
     def review(self, job: Job) -> list[str]:
         """Return warnings about settings that are valid but defeat the method, to show before the run."""
         return []
