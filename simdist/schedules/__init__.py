@@ -30,6 +30,7 @@ from simdist.schedules.local.slowmo import SlowMo
 from simdist.schedules.local.sparseloco import SparseLoCo
 from simdist.schedules.local.sparta import SPARTA
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
+from simdist.schedules.pipeline.subspace import Subspace
 from simdist.schedules.pipeline.synchronous import Pipeline
 from simdist.schedules.schedule import Schedule, schedules
 
@@ -66,5 +67,6 @@ __all__ = [
     "SlowMo",
     "SparseLoCo",
     "StreamingDiLoCo",
+    "Subspace",
     "schedules",
 ]

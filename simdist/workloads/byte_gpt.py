@@ -29,6 +29,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
 
@@ -191,6 +192,18 @@ class ByteGPTTask(Task):
         ]
         embedding = Layer(("embed",), lambda params, x, batch: F.embedding(batch[0][:, :-1], params["embed"]), shape)
         return [embedding, *blocks, Layer(("norm", "head"), self._run_head)]
+
+    def describe_residual_stream(self) -> ResidualStream:
+        names = [spec.name for unit in self.units for spec in unit.params]
+        return ResidualStream(
+            token_table="embed",
+            position_table=None,
+            writers=tuple(name for name in names if name.endswith((".out", ".down"))),
+            readers=tuple(name for name in names if name.endswith((".q", ".k", ".v", ".gate", ".up", "head"))),
+            norm_gains=tuple(name for name in names if "norm" in name),
+            norm_biases=(),
+            read_tokens=lambda batch: batch[0][:, :-1],
+        )
 
     def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
         if x.dtype not in self._tables:

@@ -26,6 +26,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
 
@@ -243,6 +244,22 @@ class DecoderTask(Task):
         ]
         embedding = Layer(inputs, lambda params, x, batch: _embed(settings, params, batch[0][:, :-1]), shape)
         return [embedding, *blocks, Layer(outputs, self._run_head)]
+
+    def describe_residual_stream(self) -> ResidualStream:
+        def select(*layers: str, kinds: tuple[str, ...] = ("weight",)) -> tuple[str, ...]:
+            endings = tuple(f"{layer}.{kind}" for layer in layers for kind in kinds)
+            return tuple(spec.name for unit in self.units for spec in unit.params if spec.name.endswith(endings))
+
+        head = "embed" if self.settings.tied else "head"
+        return ResidualStream(
+            token_table="embed.weight",
+            position_table="positions.weight" if self.settings.positions == "learned" else None,
+            writers=select("attn.out", "mlp.down", kinds=("weight", "bias")),
+            readers=select("attn.q", "attn.k", "attn.v", "mlp.gate", "mlp.up", head),
+            norm_gains=select("norm", "norm1", "norm2"),
+            norm_biases=select("norm", "norm1", "norm2", kinds=("bias",)),
+            read_tokens=lambda batch: batch[0][:, :-1],
+        )
 
     def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
         if x.dtype not in self._tables:

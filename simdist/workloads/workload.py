@@ -26,6 +26,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, LayerStage, Stage
 
 if TYPE_CHECKING:
@@ -241,6 +242,10 @@ class Task(LegacyTask, ABC):
 
     def list_layers(self) -> Sequence[Layer] | None:
         """Return :meth:`loss` as a chain of layers, one per forward segment, or None if it has no such form."""
+        return None
+
+    def describe_residual_stream(self) -> ResidualStream | None:
+        """Return how the layers of :meth:`list_layers` use a decoder's residual stream, or None for other models."""
         return None
 
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:

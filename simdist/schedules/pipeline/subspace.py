@@ -1,0 +1,204 @@
+"""Protocol Models (Ramasinghe et al., arXiv 2506.01260): lossless low-rank messages between pipeline stages."""
+
+from __future__ import annotations
+
+from functools import cached_property, partial
+from math import prod
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from simdist.errors import InputError
+from simdist.parallelism.job import Job
+from simdist.parallelism.layout import Values
+from simdist.parallelism.pipeline.links import Direction, PlainLink, StageLink, name_boundary
+from simdist.parallelism.pipeline.passes import PipelineStep
+from simdist.parallelism.pipeline.stage_task import StageTask
+from simdist.parallelism.replica import Replica, WorkerState
+from simdist.parallelism.unit_layout import Piece
+from simdist.program import Worker
+from simdist.program.objective import MicroBatch
+from simdist.program.program import Program, Report
+from simdist.program.random import normal
+from simdist.schedules.pipeline.adapted_decoder import AdaptedDecoder, replace_task
+from simdist.schedules.pipeline.synchronous import PipelineSchedule
+from simdist.schedules.schedule import schedules
+from simdist.settings import PositiveInt
+from simdist.workloads.stages import Layer, Tensors
+from simdist.workloads.workload import Task
+
+
+@schedules.register("subspace")
+class Subspace(PipelineSchedule):
+    """Protocol Models: a decoder writes to a subspace of its residual stream, so stages send ``rank`` numbers a token.
+
+    All stages share a random orthonormal basis R [width, rank]. The attention and MLP output weights are kept in its
+    span, and the embeddings change only within it. The stream x is then ``x R R^T`` plus a fixed embedding, so a stage
+    sends ``x R`` and the token ids, and receives the gradient as ``g R``, without loss. R stays the same for the run.
+
+    Attributes:
+        rank: Dimension k of the subspace, at most the model's width. Null is the width / 8, rounded up.
+    """
+
+    name: str = "subspace"
+    rank: PositiveInt | None = None
+
+    def adapt_job(self, job: Job) -> Job:
+        return replace_task(job, SubspaceDecoder(job.task, self, job.seed))
+
+    def program(self, job: Job) -> Program:
+        return SubspaceProgram(job)
+
+
+class SubspaceDecoder(AdaptedDecoder):
+    """A decoder whose writers start in the subspace, and whose writers and embeddings get gradients only within it.
+
+    Gradients are projected in the backward pass, so reduction, compression and clipping see the same values for any
+    number of stages.
+    """
+
+    def __init__(self, base: Task, settings: Subspace, seed: int) -> None:
+        super().__init__(base, settings.name)
+        self.rank, self._seed = settings.rank or -(-self.width // 8), seed
+        if self.rank > self.width:
+            raise InputError(f"schedule.rank: got {self.rank}; expected at most the model's width, {self.width}")
+        self.constrained = frozenset((*self.stream.writers, *self.stream.tables))
+        self.layers = [layer._replace(forward=partial(self._run_layer, layer)) for layer in self.layers]
+
+    @cached_property
+    def _basis(self) -> Tensor:
+        basis: Tensor = torch.linalg.qr(normal((self.width, self.rank), self._seed, "subspace/basis")).Q
+        return basis
+
+    @cached_property
+    def fixed(self) -> Values:
+        """The part of each embedding table that is orthogonal to the subspace, which training does not change."""
+        initial = self.base.initial()
+        return {name: initial[name] - self.project(name, initial[name]) for name in self.stream.tables}
+
+    def cast_basis(self, like: Tensor) -> Tensor:
+        """Return R [width, rank] with the dtype and device of ``like``."""
+        return like.new_empty(self.width, self.rank) if like.is_meta else self._basis.to(like)
+
+    def project(self, name: str, x: Tensor) -> Tensor:
+        """Project ``x``, which has the full shape of the writer or table ``name``, onto the subspace."""
+        basis = self.cast_basis(x)
+        return x @ basis @ basis.mT if name in self.stream.tables else basis @ (basis.mT @ x)
+
+    def initial(self) -> Values:
+        params = self.base.initial()
+        return params | {name: self.project(name, params[name]) for name in self.stream.writers}
+
+    def _run_layer(self, layer: Layer, params: Values, x: Tensor | None, batch: Any) -> Tensor:
+        # The added term is zero, so it changes only the gradient.
+        own = {name: params[name] for name in layer.params if name in self.constrained}
+        own = {name: w.detach() + self.project(name, w - w.detach()) for name, w in own.items()}
+        return layer.forward(params | own, x, batch)
+
+
+class SubspaceLink(StageLink):
+    """Sends the coordinates of activations and their gradients in the subspace, and the token ids with the former."""
+
+    def __init__(self, stage: StageTask, model: SubspaceDecoder) -> None:
+        self._index, self._plain, self._model = stage.index, PlainLink(stage), model
+        table = next(p for unit in model.units for p in unit.params if p.name == model.stream.token_table)
+        self._id_dtype = next(
+            t for t in (torch.uint8, torch.int16, torch.int32) if table.shape[0] <= torch.iinfo(t).max + 1
+        )
+
+    async def send(self, worker: Worker, direction: Direction, tensors: Tensors, micro: MicroBatch) -> None:
+        (x,) = tensors
+        await self._record_product(worker, x, "encode")
+        # The fixed embedding is orthogonal to the basis, so it need not be subtracted.
+        await self._plain.send(worker, direction, (x @ self._model.cast_basis(x),), micro)
+        if direction == "activations":
+            ids = x.new_empty(x.shape[:-1]) if x.is_meta else self._model.stream.read_tokens(micro.data)
+            tensor = f"{name_boundary(self._index, self._index + 1)}.tokens"
+            sender = worker.across_stages().labelled(direction, tensor, "packed", _name_dtype(self._id_dtype))
+            await sender.send(self._index + 1, ids.to(self._id_dtype), tag="tokens", wait=False, queued=True)
+
+    async def receive(self, worker: Worker, direction: Direction, micro: MicroBatch) -> Tensors:
+        (z,) = await self._plain.receive(worker, direction, micro)
+        x = z @ self._model.cast_basis(z).mT
+        if direction == "activations":
+            ids = (await worker.across_stages().receive(self._index - 1, tag="tokens")).tensor
+            x = x if x.is_meta else x + self._embed(ids.long()).to(x.dtype)
+        await self._record_product(worker, x, "decode")
+        return (x,)
+
+    def _embed(self, ids: Tensor) -> Tensor:
+        fixed, stream = self._model.fixed, self._model.stream
+        x = F.embedding(ids, fixed[stream.token_table])
+        return x if stream.position_table is None else x + fixed[stream.position_table][: ids.shape[-1]]
+
+    async def _record_product(self, worker: Worker, x: Tensor, what: str) -> None:
+        flops = 2.0 * x.numel() * self._model.rank
+        await worker.labelled("subspace", what).compute(flops, what, memory_bytes=x.nbytes, kernels=1)
+
+
+class SubspaceProgram(Program):
+    """A synchronous training step, after which the constrained parameters are projected back onto the subspace."""
+
+    def __init__(self, job: Job) -> None:
+        model = job.task if job.stage is None else job.stage.split.whole
+        assert isinstance(model, SubspaceDecoder), "the job must come from Subspace.adapt_job"
+        self.job, self.model, self.replica = job, model, Replica(job)
+        self._link = None if job.stage is None else SubspaceLink(job.stage, model)
+        self._pieces = [piece for piece in self.replica.layout.moving if piece.name in model.constrained]
+
+    async def start(self, worker: Worker) -> WorkerState:
+        return await self.replica.start(worker)
+
+    async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
+        previous, layout = state.averages, self.replica.layout
+        state, report = await self.replica.train(worker, state, step, pipeline=PipelineStep(self._link))
+        local = layout.unstack(state.params)
+        state = state._replace(params=layout.stack(local | await self._project(worker, local)))
+        state = self.replica.update_average(worker, state, previous, step)
+        if self.job.evaluates(step):
+            report["val_loss"] = await self.replica.validate(worker, state)
+        return state, report
+
+    async def _project(self, worker: Worker, local: Values) -> Values:
+        """Return the projected shards of the writers and tables. Elementwise optimizers step out of the subspace."""
+        model, like = self.model, next(iter(local.values()))
+        basis, projected = model.cast_basis(like), {}
+        # The full gradients and the shards of the weights each take two products with the basis.
+        numel = sum(prod(piece.shape) + piece.size for piece in self._pieces)
+        await worker.labelled("subspace", "weights").compute(
+            4.0 * numel * model.rank, "project", memory_bytes=2 * numel * like.itemsize, kernels=4 * len(self._pieces)
+        )
+        for piece in (piece for piece in self._pieces if piece.name in model.stream.tables):
+            fixed = 0 if like.is_meta else _take_rows(model.fixed[piece.name], piece, worker)
+            projected[piece.name] = local[piece.name] @ basis @ basis.mT + fixed
+        if writers := [piece for piece in self._pieces if piece.name in model.stream.writers]:
+            # Writers are sharded along the stream, so their coordinates are a sum over the shards.
+            rows = _take_rows(basis, writers[0], worker)
+            columns = [local[p.name].unsqueeze(-1) if len(p.shape) == 1 else local[p.name] for p in writers]
+            shards = worker.labelled("subspace", "weights", "packed", _name_dtype(like.dtype)).mesh.shards
+            coordinates = await shards.sum(torch.cat([rows.mT @ x for x in columns], -1))
+            for piece, x in zip(writers, (rows @ coordinates).split([x.shape[-1] for x in columns], -1), strict=True):
+                projected[piece.name] = x.squeeze(-1) if len(piece.shape) == 1 else x
+        return projected
+
+    async def parameters(self, worker: Worker, state: WorkerState) -> Values:
+        return await self.replica.parameters(worker, state)
+
+    def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
+        model, sizes = self.model, self.replica.held(worker, state)
+        tables = sum(prod(p.shape) for unit in model.units for p in unit.params if p.name in model.stream.tables)
+        sizes["parameters"] += (tables + model.width * model.rank) * state.params[0].itemsize
+        return sizes
+
+
+def _take_rows(x: Tensor, piece: Piece, worker: Worker) -> Tensor:
+    """Return the rows of the matrix ``x`` that match this worker's shard of ``piece``."""
+    shards = worker.mesh.shards
+    rows: Tensor = shards.share(worker.ops.alike(F.pad(x, (0, 0, 0, piece.rows * shards.size - len(x)))), -2)
+    return rows
+
+
+def _name_dtype(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
