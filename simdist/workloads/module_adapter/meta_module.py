@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -22,8 +23,11 @@ from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
+from simdist.workloads.module_adapter.module_stages import ModuleStage
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
+from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
+from simdist.workloads.stages import Stage, StagePass
 from simdist.workloads.workload import Footprint, Task, Workload
 
 _TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"
@@ -99,7 +103,7 @@ class ModuleShapesTask(Task):
                 raise InputError(f"model {settings.model!r} returned nothing that depends on its parameters")
             return torch.stack(sums).sum()
 
-        self._module, self._inputs = module, inputs
+        self._module, self._inputs, self._layout, self._run = module, inputs, layout, run
         try:
             values = layout.values()
             with unfreeze_parameters(module), as_written():
@@ -124,6 +128,14 @@ class ModuleShapesTask(Task):
             shape = tuple(self._logits_shape)
             note = f"the memory estimate assumes a cross entropy over the last dimension of the module's output {shape}"
             self.notes += (f"{note}; to use another loss, return it from the module",)
+
+    def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
+        def refuse_to_run(*_: object) -> StagePass:
+            raise InputError(f"a module given only by its factory has no loss; {_TRAIN_HINT}")
+
+        with grouped_mm_in_any_dtype(torch.device("meta")):
+            _, contents = probe_stages(self, self._module, self._layout, starts, [lambda: nullcontext(self._run)])
+        return [ModuleStage(own, refuse_to_run) for own in contents]
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         def run(module: nn.Module) -> Tensor:

@@ -24,6 +24,7 @@ from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.module_stages import SplitModule
 from simdist.workloads.module_adapter.norm_layers import replace_running_statistics
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, is_extension_of
@@ -35,9 +36,11 @@ from simdist.workloads.module_adapter.probe import (
     user_generator_message,
 )
 from simdist.workloads.module_adapter.protocols import BatchSource, ModuleSettings
+from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
+from simdist.workloads.stages import Stage
 from simdist.workloads.workload import Footprint, Task
 
 
@@ -175,7 +178,7 @@ class ModuleTask(Task):
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the loss and the updated buffers. Gradients flow to the module's parameters, not to ``params``."""
         loss = self.run(params, buffers, micro)
-        return loss, self._collect_buffers(params, buffers, f"in step {micro.draw.step}")
+        return loss, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
 
     def measure_norm_statistics(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
@@ -184,6 +187,19 @@ class ModuleTask(Task):
         buffers = {**{name: params[name] for name in self.buffers() if name in params}, **buffers}
         with replace_running_statistics(self._module) as names:
             return {name: x for name, x in self.forward(params, buffers, micro)[1].items() if name in names}
+
+    def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
+        @contextmanager
+        def trial(slot: int) -> Iterator[Callable[[], Tensor]]:
+            self.load(self._initial, self._changing)
+            with self.around(RngKey(slot, 1)):
+                yield partial(self.compute_loss, self.batch(slot, 1), self._initial)
+
+        trials = [partial(trial, slot) for slot in range(NUM_PROBE_BATCHES)]
+        split = SplitModule(self, self._values, *probe_stages(self, self._module, self._layout, starts, trials))
+        if self._device.type != "meta":
+            split.verify()
+        return split.stages
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
         def prepare_input(x: Any) -> Any:
@@ -211,7 +227,7 @@ class ModuleTask(Task):
         loss.backward()
         gradients = self._values.pop_gradients(params)
         return MicroBatchResult(
-            loss.detach(), gradients, self._collect_buffers(params, buffers, f"in step {micro.draw.step}")
+            loss.detach(), gradients, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
         )
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
@@ -220,17 +236,22 @@ class ModuleTask(Task):
         self._set_mode(training=False)
         self._values.load(params, buffers)
         with seed_global_rngs(f"validation/{index}"):
-            loss = self._run(data, params).detach()
+            loss = self.compute_loss(data, params).detach()
         self._check_constants("during validation")
         return loss
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
         """Load ``params`` and ``buffers`` into the module and return the training loss of the micro-batch ``micro``."""
+        self.load(params, buffers)
+        return self.compute_loss(micro.data, params)
+
+    def load(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
+        """Put the module in training mode and copy ``params`` and ``buffers`` into it."""
         self._set_mode(training=True)
         self._values.load(params, buffers)
-        return self._run(micro.data, params)
 
-    def _run(self, data: Any, params: dict[str, Tensor]) -> Tensor:
+    def compute_loss(self, data: Any, params: dict[str, Tensor]) -> Tensor:
+        """Return the loss of a batch for the module as it is, which must hold ``params``."""
         dtype = next(iter(params.values())).dtype
 
         def prepare_input(x: Any) -> Any:
@@ -253,7 +274,7 @@ class ModuleTask(Task):
             return output
         return tree_map(lambda x: x.to(dtype) if isinstance(x, Tensor) and x.is_floating_point() else x, output)
 
-    def _collect_buffers(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
+    def collect_buffers(self, params: dict[str, Tensor], buffers: dict[str, Tensor], when: str) -> dict[str, Tensor]:
         """Return the updated buffers after a pass.
 
         Raises:

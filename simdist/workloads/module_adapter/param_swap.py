@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
+from simdist.errors import RunError
 from simdist.workloads.module_adapter.layout import ParamLayout
 from simdist.workloads.module_adapter.norm_layers import allow_mixed_precision
 
@@ -31,25 +32,36 @@ class ModuleStateLoader:
         self._module, self.layout = module, held
         self._versions: dict[str, int] = {}
         self._mixed_precision = False
+        #: Number of calls of :meth:`load`, each of which invalidates the autograd graphs of earlier passes.
+        self.load_count = 0
 
     def load(self, params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> None:
         """Copy values into the module, without keeping references to them. Buffers not listed are left unchanged.
 
         ``buffers`` may also contain parameters that the forward pass modifies, under the same names as in ``params``.
         """
+        self.load_count += 1
         with torch.no_grad():
             for name, value in self.layout.to_module_params(_with_overrides(params, buffers)).items():
                 param = self.layout.module_params[name]
-                if param.dtype != value.dtype:  # mixed precision
-                    param.data = param.data.to(value.dtype)
-                    if not self._mixed_precision:
-                        allow_mixed_precision(self._module)
-                        self._mixed_precision = True
+                self._cast(param, value.dtype)
                 param.copy_(value)
                 param.grad = None
                 self._versions[name] = param._version
             for name in buffers.keys() - params.keys():
                 self._put_buffer(name, buffers[name])
+
+    def cast_params(self, dtype: torch.dtype) -> None:
+        """Cast all parameters of the module, for a pass that loads only some of them."""
+        for param in self.layout.module_params.values():
+            self._cast(param, dtype)
+
+    def _cast(self, param: Tensor, dtype: torch.dtype) -> None:
+        if param.dtype != dtype:  # mixed precision
+            param.data = param.data.to(dtype)
+            if not self._mixed_precision:
+                allow_mixed_precision(self._module)
+                self._mixed_precision = True
 
     def _put_buffer(self, name: str, value: Tensor) -> None:
         layer, _, key = name.rpartition(".")
@@ -69,11 +81,20 @@ class ModuleStateLoader:
         self._versions[name] = buffer._version
 
     def pop_gradients(self, params: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the gradients that exist, in the shapes of ``params``, and clear them from the module."""
+        """Return the gradients that exist, in the shapes of ``params``, and clear them from the module.
+
+        Raises:
+            RunError: If a parameter that is not in ``params`` has a gradient, which only a pipeline stage can cause.
+        """
         grads = {}
         for name, param in self.layout.module_params.items():
             if param.grad is not None:
                 for part, grad in self.layout.split(name, param.grad).items():
+                    if part not in params:
+                        raise RunError(
+                            f"mesh.split_at: a stage used the parameter {part!r}, which it did not use in the initial "
+                            "trial passes; expected a module that uses it in the same stages for every batch"
+                        )
                     grads[part] = grad.reshape(params[part].shape) if grad.layout == torch.strided else grad
                 param.grad = None
         return grads
