@@ -85,9 +85,10 @@ def _describe_batch_change(was: Mapping[str, Any], now: Scenario) -> list[str]:
         return [f"workload.batch was {batches[0]!r} and is now {batches[1]!r}"]
     before, after = batches if sized else (1, 1)
     total = was["mesh"]["replicas"] * was["mesh"]["shards"] * was["accumulate"] * before
-    if total == (current := now.workers * now.accumulate * after):
+    workers = now.mesh.replicas * now.mesh.shards  # all stages train on the same examples
+    if total == (current := workers * now.accumulate * after):
         return []
-    share, rest = divmod(total, now.workers)
+    share, rest = divmod(total, workers)
     if rest:
         remedy = f"the number of workers must divide {total}"
     elif share % now.accumulate == 0 and sized:
