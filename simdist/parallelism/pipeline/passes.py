@@ -179,13 +179,16 @@ class StagePasses:
         self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values
     ) -> StageGradients:
         """Fill in the gradients of unused parameters, and add those that later stages computed for tied ones."""
-        if self.job.told:
-            used = total.keys() | {param.name for param, _ in self.stage.lent}
-            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in used) for name in self.job.told])])
+        used = set(total)
         for name in self._trained:
             if name not in total:
                 total[name] = torch.zeros_like(params[name], dtype=self.job.precision.reduce)
         await tied_weights.exchange_gradients(worker, self.stage, total)
+        if self.job.told:
+            # A later stage that did not use a tied parameter returns zeros.
+            others = {param.name for param, _ in self.stage.lent} - used
+            used |= {name for name in others if loss.is_meta or total[name].any()}
+            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in used) for name in self.job.told])])
         return StageGradients(total, loss, buffers)
 
     @uniform
