@@ -19,11 +19,6 @@ def build_tokens():
     return TensorDataset(tokens[:, :-1], tokens[:, 1:])
 
 
-def collate_to_varying_lengths(examples):
-    length = 2 + int(examples[0][0][0]) % 4
-    return tuple(torch.stack(column)[:, :length] for column in zip(*examples, strict=True))
-
-
 def build_linears(count=3):
     return nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(count))
 
@@ -71,7 +66,7 @@ class Transformer(nn.Module):
         x = self.embed(tokens) + self.positions[: tokens.shape[1]]
         mask = x.new_ones(x.shape[1], x.shape[1], dtype=torch.bool).tril()
         for block in self.blocks:
-            if self.reentrant is None:
+            if self.reentrant is None or not self.training:
                 x, mask = block(x, mask=mask)
             else:
                 x = checkpoint(lambda x, block=block, m=mask: block(x, mask=m)[0], x, use_reentrant=self.reentrant)

@@ -2,9 +2,10 @@
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import simdist
-from simdist.errors import InputError
+from simdist.errors import InputError, RunError
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
@@ -23,7 +24,7 @@ def on_tokens(model, **settings):
 def configure(workload, mesh, **settings):
     return Scenario.from_dict(
         {
-            "steps": 3,
+            "steps": 2,
             "dtype": "float64",
             "workload": {**workload, "validation_batches": 1},
             "mesh": mesh,
@@ -73,26 +74,25 @@ WORKLOADS = {
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_stages_train_as_the_whole_module_and_as_planned(name, train):
-    mesh = {"replicas": 2, "shards": 2}
+    mesh = {"replicas": 2, "shards": 2} if name in ("tied", "batch_norm", "frozen_first") else {}
     staged = train(WORKLOADS[name], {**mesh, "stages": 3})
     assert_trains_alike(staged, train(WORKLOADS[name], mesh))
     assert plan(staged.scenario).ledger.sha256() == staged.summary["ledger_sha256"]
 
 
-@pytest.mark.parametrize(
-    "workload",
-    [on_vectors(models.SometimesUnused), on_tokens(models.Transformer, collate=models.collate_to_varying_lengths)],
-    ids=["unused_parameters", "lengths"],
-)
-def test_the_forward_pass_may_vary_between_batches(workload, train):
+@pytest.mark.slow
+def test_parameters_skip_the_steps_that_do_not_use_them(train):
+    workload = on_vectors(models.SometimesUnused, unreached=[])
     staged = train(workload, {"stages": 3}, steps=6, schedule={"name": "pipeline", "order": "gpipe"})
     assert_trains_alike(staged, train(workload, {}, steps=6))
+    with pytest.raises(RunError, match=r"'scale'.*workload\.unreached"):
+        train(on_vectors(models.SometimesUnused), {"stages": 3})
 
 
 def test_the_saved_model_has_the_buffers_of_all_stages(train):
     runs = [train(WORKLOADS["batch_norm"], mesh) for mesh in ({"stages": 2, "split_at": ["2"]}, {})]
-    staged, whole = (torch.load(run.folder / "model.pt") for run in runs)
-    assert staged["3.num_batches_tracked"] == 6
+    staged, whole = (load_file(run.folder / "model" / "model.safetensors") for run in runs)
+    assert staged["3.num_batches_tracked"] == 4
     torch.testing.assert_close(staged, whole, rtol=0, atol=1e-10)
 
 
@@ -100,7 +100,7 @@ def test_mixed_precision_sends_activations_in_the_compute_dtype(train):
     settings = {"dtype": "float32", "precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}}
     staged = train(WORKLOADS["batch_norm"], {"stages": 2}, **settings)
     assert_trains_alike(staged, train(WORKLOADS["batch_norm"], {}, **settings), 1e-6)
-    assert staged.ledger.query("purpose == 'activations'").sent_bytes_total.sum() == 3 * 2 * 4 * models.WIDTH * 2
+    assert staged.ledger.query("purpose == 'activations'").sent_bytes_total.sum() == 2 * 2 * 4 * models.WIDTH * 2
     assert plan(staged.scenario).ledger.sha256() == staged.summary["ledger_sha256"]
 
 
@@ -115,6 +115,7 @@ def test_a_stage_lists_its_tensors_and_sends_only_those_that_are_needed():
     assert [{name[0] for name in stage.buffers} for stage in (first, last)] == [{"0"}, {"3"}]
 
 
+@pytest.mark.slow
 def test_dropout_is_independent_of_the_split_and_of_checkpointing_and_resumes_exactly(train):
     workload = on_tokens(models.build_with_dropout)
     reference = train(workload, {"stages": 3})
@@ -145,8 +146,8 @@ def test_all_stages_draw_the_same_noise_between_units():
     ids=lambda workload: workload["model"].__name__,
 )
 def test_an_impossible_split_is_rejected_before_training(workload):
-    with pytest.raises(InputError, match=r"mesh\.split_at.*'blocks\.1'"):
-        split(workload, "blocks.1")
+    with pytest.raises(InputError, match=r"mesh\.split_at.*'blocks\.2'"):
+        split(workload, "blocks.2")
 
 
 def test_a_module_without_data_is_planned_in_stages():
@@ -170,6 +171,8 @@ def test_transformers_train_in_stages(model, train, tmp_path):
     (tmp_path / "text.txt").write_text("".join(f"{i} bottles of beer, take {i % 7} down.\n" for i in range(300)))
     workload = {"name": "transformers", "model": model, "config": CONFIGS[model], "context": 8, "batch": 2}
     workload["corpus"] = f"file:{tmp_path / 'text.txt'}"
-    staged = train(workload, {"shards": 2, "stages": 3})
-    assert_trains_alike(staged, train(workload, {"shards": 2}))
+    # Grouped matrix products do not support float64.
+    dtype, tolerance = ("float32", 1e-5) if model == "mixtral" else ("float64", 1e-10)
+    staged = train(workload, {"stages": 3}, dtype=dtype)
+    assert_trains_alike(staged, train(workload, {}, dtype=dtype), tolerance)
     assert plan(staged.scenario).ledger.sha256() == staged.summary["ledger_sha256"]

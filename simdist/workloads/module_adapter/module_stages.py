@@ -10,17 +10,20 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from simdist.errors import InputError
+from simdist.errors import InputError, RunError
 from simdist.program.objective import MicroBatch, Params, RngKey
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader
 from simdist.workloads.module_adapter.stage_forward import StageForward, UnitStandIns
 from simdist.workloads.module_adapter.stage_probe import StageContents, describe_split
 from simdist.workloads.module_adapter.stage_values import SplitPoints, intercept_units
 from simdist.workloads.stages import Stage, StagePass, Tensors
+from simdist.workloads.workload import Unit
 
 
 class StagedTask(Protocol):
     """The interface of :class:`~.module_task.ModuleTask` that its stages use."""
+
+    units: tuple[Unit, ...]
 
     @property
     def module(self) -> nn.Module: ...
@@ -53,6 +56,7 @@ class SplitModule:
     ) -> None:
         self._task, self._values, self._points, self._contents = task, values, points, contents
         self._changing = sorted(task.buffers().keys() - values.layout.values().keys())
+        self._unreached = {param.name for unit in task.units for param in unit.params if not param.reached}
         self._stand_ins = UnitStandIns()
         self._latest: _Graph | None = None
         self.stages = [ModuleStage(own, partial(self._run, index)) for index, own in enumerate(contents)]
@@ -95,7 +99,16 @@ class SplitModule:
             with self._around_backward(micro):
                 torch.autograd.backward([x for x, _ in pairs], [grad for _, grad in pairs])
         input_grads = tuple(torch.zeros_like(x) if x.grad is None else x.grad for x in graph.inputs)
-        return input_grads, self._values.pop_gradients(params)
+        gradients = self._values.pop_gradients(params)
+        # An output that later stages do not differentiate comes back with a gradient of zeros.
+        for name in sorted(self._unreached & gradients.keys()):
+            if gradients.pop(name).any():
+                raise RunError(
+                    f"the loss reached parameter {name!r} in step {micro.draw.step}, although it was unused in the "
+                    "trial passes at startup; expected workload.unreached to list the patterns of the parameters that "
+                    "the loss never uses ([] for none)"
+                )
+        return input_grads, gradients
 
     @contextmanager
     def _around_backward(self, micro: MicroBatch) -> Iterator[None]:
