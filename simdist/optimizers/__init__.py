@@ -13,6 +13,7 @@ from simdist.optimizers.grouped_adamw import GroupedAdamW
 from simdist.optimizers.lion import Lion
 from simdist.optimizers.muon import Muon
 from simdist.optimizers.muon_bp import MuonBP
+from simdist.optimizers.nadam import NAdam
 from simdist.optimizers.normuon import NorMuon
 from simdist.optimizers.numuon import NuMuon
 from simdist.optimizers.onebit_adam import OneBitAdam
@@ -38,6 +39,7 @@ __all__ = [
     "MeshShape",
     "Muon",
     "MuonBP",
+    "NAdam",
     "NorMuon",
     "NuMuon",
     "OneBitAdam",

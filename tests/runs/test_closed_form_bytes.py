@@ -49,6 +49,7 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
     "dion2": {"fraction": 0.5},
     "normuon": {},
     "lion": {},
+    "nadam": {},
     "signum": {},
     # factors as large as the gradient: replicas average gradients
     "dion full rank": {"rank_fraction": 1.0},
