@@ -23,7 +23,7 @@ from simdist.machine.gc_control import disable_full_gc
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
-from simdist.runs.estimate.memory import PeakMemory, estimate_memory
+from simdist.runs.estimate.memory import PeakMemory, estimate_memory, estimate_stage_memory
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
 from simdist.runs.estimate.steps import (
     StepSeconds,
@@ -237,7 +237,12 @@ def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEst
     recording, ops, times, ledger, passes, held, slow_link_bytes, notes = (
         estimate_uniform_steps(scenario, job, simulator) if simulator else estimate_per_worker_steps(scenario, job)
     )
-    memory = estimate_memory(scenario, task, job.layout(), held, ops)
+    if job.stages:
+        stage, memory = estimate_stage_memory(scenario, job, held, ops)
+        in_flight = job.stages[stage].in_flight
+        notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
+    else:
+        memory = estimate_memory(scenario, task, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     sizes = parameters, task.samples_per_step, task.counted
     notes = (*job.notes, *notes)

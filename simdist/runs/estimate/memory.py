@@ -24,12 +24,14 @@ from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compat.plan_fields import summarize_memory
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
+from simdist.runs.estimate.stage_memory import track_stage_memory
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.roofline import OPTIMIZER
 
 if TYPE_CHECKING:
     from simdist.parallelism import Layout
     from simdist.scenario import Scenario
+    from simdist.schedules import Job
     from simdist.workloads.workload import Task
 
 #: Display labels for the components of peak memory.
@@ -138,6 +140,28 @@ def estimate_memory(
         )
         moments[mode] = residence.snapshots()
     return PeakMemory(dict(held), moments, scenario.activation_checkpointing, scenario.compute.memory_bytes, known)
+
+
+def estimate_stage_memory(
+    scenario: Scenario, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> tuple[int, PeakMemory]:
+    """Return the pipeline stage whose workers need the most memory, and its estimate.
+
+    Args:
+        held: bytes that persist between steps, by worker and category.
+    """
+    working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
+    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
+    footprints = {mode: job.task.footprints(working, mode) for mode in CHECKPOINTING_MODES}
+    modes = [mode for mode in CHECKPOINTING_MODES if footprints[mode] is not None or mode == chosen]
+    estimates = []
+    for index, first in enumerate(mesh.group("stages", 0)):
+        stage, ahead = job.restrict_to_stage(index), scenario.overlap.gathered_ahead
+        moments = {mode: track_stage_memory(stage, footprints[mode], widths, ahead, update) for mode in modes}
+        most = max((held[worker] for worker in mesh.group("stage_workers", first)), key=lambda x: sum(x.values()))
+        estimates.append(PeakMemory(most, moments, chosen, scenario.compute.memory_bytes, bool(footprints[chosen])))
+    return max(enumerate(estimates), key=lambda entry: entry[1].reserved())
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:

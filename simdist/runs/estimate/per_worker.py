@@ -106,8 +106,7 @@ def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
         f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
         "which computes the most; memory is the maximum over workers, excluding messages in flight"
     )
-    max_held = max(held, key=lambda worker: sum(worker.values()))
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
     return StepEstimates(
-        recording, ops, times, ledger, find_passes(accounting.spans[1]), max_held, slow_link_bytes, (note,)
+        recording, ops, times, ledger, find_passes(accounting.spans[1]), held, slow_link_bytes, (note,)
     )

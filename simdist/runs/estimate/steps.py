@@ -66,7 +66,7 @@ class StepEstimates(NamedTuple):
     """The per-step results from which :class:`simdist.runs.estimate.core.RunEstimate` is built.
 
     Attributes:
-        held: bytes that one worker holds after the last step, by category.
+        held: bytes held after the last step, by category, for each worker or for one that stands for all.
     """
 
     recording: Recording
@@ -74,7 +74,7 @@ class StepEstimates(NamedTuple):
     times: Sequence[StepSeconds]
     ledger: Ledger
     passes: Sequence[tuple[float, float]]
-    held: Mapping[str, float]
+    held: Sequence[Mapping[str, float]]
     bottleneck_bytes_per_step: float | None
     notes: tuple[str, ...] = ()
 
@@ -108,7 +108,7 @@ def estimate_uniform_steps(scenario: Scenario, job: Job, simulator: StepSimulato
         ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
         recording.add(step_ops)
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return StepEstimates(recording, ops, times, ledger, passes, held, slow_link_bytes)
+    return StepEstimates(recording, ops, times, ledger, passes, [held], slow_link_bytes)
 
 
 def simulate_uniform_seconds(scenario: Scenario, job: Job, simulator: StepSimulator) -> float:
