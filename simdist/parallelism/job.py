@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import cached_property
@@ -61,6 +61,7 @@ class Job:
         micro_batch: Examples in one worker's micro-batch.
         batch_workers: Number of workers whose gradients enter one optimizer step, or None for all of ``mesh``.
         stages: The model's pipeline stages, or none if it is not split.
+        lr_factor: Returns a further factor on the scheduled learning rate of a step, or is None.
     """
 
     task: Task
@@ -93,6 +94,7 @@ class Job:
     micro_batch: int = 1
     batch_workers: int | None = None
     stages: tuple[StageTask, ...] = ()
+    lr_factor: Callable[[int], float] | None = None
 
     @property
     def stage(self) -> StageTask | None:
@@ -214,4 +216,5 @@ class Job:
 
     def lr(self, rule: Rule, step: int) -> float:
         """Return the scheduled learning rate of the optimizer ``rule`` at ``step``."""
-        return self.lr_schedule.at_batch_size(step - 1, self.steps, rule.lr, self.batch_size)
+        lr = self.lr_schedule.at_batch_size(step - 1, self.steps, rule.lr, self.batch_size)
+        return lr if self.lr_factor is None else lr * self.lr_factor(step)

@@ -30,6 +30,8 @@ from simdist.schedules.local.slowmo import SlowMo
 from simdist.schedules.local.sparseloco import SparseLoCo
 from simdist.schedules.local.sparta import SPARTA
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
+from simdist.schedules.pipeline.async_mesh import AsyncMesh
+from simdist.schedules.pipeline.asynchronous import AsyncPipeline
 from simdist.schedules.pipeline.subspace import Subspace
 from simdist.schedules.pipeline.synchronous import Pipeline
 from simdist.schedules.schedule import Schedule, schedules
@@ -41,6 +43,8 @@ __all__ = [
     "SPARTA",
     "AdAdaGrad",
     "AsyncLocalSGD",
+    "AsyncMesh",
+    "AsyncPipeline",
     "AsyncServer",
     "DelayedNesterov",
     "DesLoc",

@@ -91,6 +91,10 @@ class Schedule(Settings, ABC):
         """Return the period of the communication pattern in steps on ``mesh``, including any rotation of peers."""
         return self.cycle
 
+    def count_planned_steps(self, mesh: MeshShape, micro_batches: int) -> int:
+        """Return how many steps a plan covers unless ``steps`` is given; by default, one period."""
+        return self.cycle_on(mesh)
+
     def kind(self, step: int) -> Hashable:
         """Return a key for the operations in ``step``, so that a dry run can skip steps with equal keys.
 

@@ -86,6 +86,11 @@ CASES = {
     # Three replicas push three times and pull twice; the fourth hosts the server.
     "async_local_sgd": Case(EVERY, 3 * (3 + 2) * MODEL),
     "pipeline": Case({"order": "gpipe"}, BOUNDARY + 7 * all_reduce(MODEL, 2), changes=STAGED),
+    "async_pipeline": Case({}, BOUNDARY + 7 * all_reduce(MODEL, 2), changes=STAGED),
+    # A worker of the first stage has 32 elements, and one of the second stage 36.
+    "async_mesh": Case(
+        {"fraction": 0.25, "delay": 2}, BOUNDARY + 7 * SHARDS * all_reduce(8 * (8 + 9), 2), changes=STAGED
+    ),
 }
 TIMELESS = [name for name in CASES if schedules.get(name).timeless]
 DEVICE = {"device": "custom", "peak_flops": 1e7, "mfu": 1.0}
@@ -192,6 +197,35 @@ def test_retiming_equals_a_fresh_run(name, train):
     assert retimed.steps[[*TIME_COLUMNS]].equals(fresh.steps[[*TIME_COLUMNS]])
 
 
+#: Schedules that choose the parameters to exchange among those of each stage.
+SELECTING = {"sparta", "streaming_diloco"}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]
+)
+def test_a_schedule_trains_a_pipeline_as_it_trains_the_whole_model(name, train):
+    mesh = {"replicas": REPLICAS, "shards": 1}
+    staged, whole = train(name, mesh={**mesh, "stages": 2}, accumulate=2), train(name, mesh=mesh, accumulate=2)
+    if name in SELECTING:
+        assert staged.summary["final_val_loss"] == pytest.approx(whole.summary["final_val_loss"], rel=0.02)
+        return
+    torch.testing.assert_close(staged.parameters, whole.parameters, rtol=0, atol=1e-10)
+    columns = ["train_loss", "val_loss", "replica_drift"]
+    pd.testing.assert_frame_equal(staged.steps[columns], whole.steps[columns], rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("bandwidth", ["100kbit/s", "100Mbit/s"])
+def test_non_blocking_collectives_take_the_same_time_without_lockstep(bandwidth, train):
+    network = {"bandwidth": bandwidth, "latency": "10us", "collectives": "ring"}
+    settings = {"network": network, "mesh": {"replicas": REPLICAS}}
+    first, second = (train("streaming_diloco", **settings, engine={"lockstep": x}) for x in (True, False))
+    assert first.summary["params_sha256"] == second.summary["params_sha256"]
+    assert first.steps.sent_bytes_total.equals(second.steps.sent_bytes_total)
+    assert first.steps.simulated_seconds.tolist() == pytest.approx(second.steps.simulated_seconds.tolist(), rel=1e-9)
+
+
 def build_normalized_model():
     return torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2))
 
@@ -212,7 +246,7 @@ def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["diloco", "des_loc", "lookahead", "gossip"])
+@pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "des_loc", "lookahead", "gossip"])
 @pytest.mark.parametrize(
     "optimizer",
     [{"name": "torch.optim:Adafactor"}, {"name": "ada_orth_dion", "rank": 2, "rank_min": 1, "rank_multiple": 1}],

@@ -30,7 +30,7 @@ def test_sparta_is_the_plain_loop(selector):
     def exchange(step, group, states):
         start = seen.get(step, 0)
         seen[step] = start + group[0].numel()
-        mask = torch.isin(torch.arange(start, seen[step]), program.select(step - 1, CPU)).view_as(group[0])
+        mask = torch.isin(torch.arange(start, seen[step]), program.subsets.select(step - 1, CPU)).view_as(group[0])
         mean = torch.stack(group).mean(0)
         for p in group:
             p[mask] = mean[mask]
@@ -61,14 +61,16 @@ def test_an_exchange_sends_values_only_and_an_outer_step_replaces_it():
 @pytest.mark.parametrize(("fraction", "exchanges"), [(0.1, 10), (0.3, 4), (1, 1)])
 def test_each_rotation_covers_every_parameter(fraction, exchanges):
     program = build_program(fraction=fraction, selector="rotation")
-    first, second = (torch.cat([program.select(n * exchanges + i, CPU) for i in range(exchanges)]) for n in (0, 1))
+    first, second = (
+        torch.cat([program.subsets.select(n * exchanges + i, CPU) for i in range(exchanges)]) for n in (0, 1)
+    )
     assert set(first.tolist()) == set(second.tolist()) == set(range(SIZE))
     assert not first.equal(second)
 
 
 def test_random_subsets_are_uniform():
     program = build_program(fraction=0.2)
-    subsets = [program.select(exchange, CPU) for exchange in range(2000)]
+    subsets = [program.subsets.select(exchange, CPU) for exchange in range(2000)]
     assert {len(subset.unique()) for subset in subsets} == {31}
     assert (torch.cat(subsets).bincount() / 2000 - 31 / SIZE).abs().max() < 0.04
 
@@ -76,7 +78,7 @@ def test_random_subsets_are_uniform():
 def test_a_dry_run_draws_no_permutation(monkeypatch):
     program = build_program(fraction=0.1)
     monkeypatch.delattr(torch, "randperm")
-    assert program.select(0, torch.device("meta")).shape == (16,)
+    assert program.subsets.select(0, torch.device("meta")).shape == (16,)
 
 
 def test_compression_needs_an_outer_step():

@@ -75,7 +75,8 @@ def build_plan_scenarios(
         if uses_defaults and "network" not in overrides:
             overrides = {**_server_defaults(overrides), **overrides}
         scenario = override(sweep.base, _expand_optimizer(overrides, sweep.base))
-        cycle = math.lcm(scenario.schedule.cycle_on(scenario.mesh.shape), scenario.optimizer.cycle)
+        steps = scenario.schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
+        cycle = math.lcm(steps, scenario.optimizer.cycle)
         scenarios[name] = scenario if {"steps"} & {*keys, *fixed, *point} else override(scenario, {"steps": cycle})
     return scenarios
 

@@ -54,6 +54,7 @@ class DiPaCo(DiLoCo):
     normalize: bool = True
     rescale: bool = True
 
+    supports_stages: ClassVar[bool] = False
     uniform: ClassVar[bool] = False
 
     def program(self, job: Job) -> DiPaCoProgram:

@@ -42,6 +42,7 @@ class Lookahead(Schedule):
     every: PositiveInt = 5
     alpha: Fraction = 0.5
 
+    supports_stages: ClassVar[bool] = True
     compresses: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 

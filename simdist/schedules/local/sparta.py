@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
-from fractions import Fraction
 from typing import Annotated, Literal
 
-import torch
 from pydantic import Field
-from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
-from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import OuterLoopState
 from simdist.program import Worker
-from simdist.program.random import stream
 from simdist.schedules.local.diloco import DiLoCo
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
+from simdist.schedules.local.sparse_subsets import SparseSubsets
 from simdist.schedules.schedule import schedules
 from simdist.settings import PositiveFloat, PositiveInt
 
@@ -76,48 +72,26 @@ class SPARTAProgram(OuterLoopProgram):
 
     def __init__(self, job: Job, settings: SPARTA) -> None:
         super().__init__(job, settings)
-        self.settings, self.pieces = settings, self.replica.layout.moving
-        self.size = sum(piece.size for piece in self.pieces)
-        # Decimal arithmetic, because 0.07 * 100 exceeds 7 in floating point.
-        self.count = math.ceil(Fraction(str(settings.fraction)) * self.size)
-        #: The latest permutation and its number, which the workers of a process share.
-        self._drawn: tuple[int, Tensor] | None = None
+        self.settings = settings
+        rotates = settings.selector == "rotation"
+        self.subsets = SparseSubsets(self.replica.layout.moving, settings.fraction, rotates, job.seed)
 
     def ends_round(self, step: int) -> bool:
         return self.settings.kind(step) == "outer"
 
-    def select(self, exchange: int, device: torch.device) -> Tensor:
-        """Return the positions in a worker's concatenated shards for an exchange, numbered from 0."""
-        if device.type == "meta":
-            return torch.empty(self.count, dtype=torch.int64, device=device)
-        parts = -(-self.size // self.count) if self.settings.selector == "rotation" else 1
-        number, part = divmod(exchange, parts)
-        if self._drawn is None or self._drawn[0] != number:
-            self._drawn = number, torch.randperm(self.size, generator=stream(self.job.seed, "sparta", step=number))
-        # The last part overlaps the one before it, so that all have the same length.
-        return self._drawn[1].narrow(0, min(part * self.count, self.size - self.count), self.count).to(device)
-
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
-        if self.ends_round(step) or step % self.every or worker.mesh.replicas.size == 1:
+        if self.ends_round(step) or step % self.every or worker.mesh.replicas.size == 1 or not self.subsets.size:
             return await super().synchronize(worker, state, step)
-        local, anchor = self._flatten(self.get_shards(state)), self._flatten(self.outer.layout.unstack(state.anchor))
-        positions = self.select(step // self.every - 1, local.device)
+        subsets = self.subsets
+        local, anchor = (
+            subsets.flatten(self.get_shards(state)),
+            subsets.flatten(self.outer.layout.unstack(state.anchor)),
+        )
+        positions = subsets.select(step // self.every - 1, local.device)
         common = anchor.index_select(-1, positions)
         sender = worker.labelled("outer_sync", "sparse parameters", "grads")
         mean = common - await sender.mesh.replicas.mean(common - local.index_select(-1, positions))
         if self.settings.diloco is None:
-            state = state._replace(anchor=self.outer.layout.stack(self._scatter(worker, anchor, positions, mean)))
-        replaced: OuterLoopState = self.replace_shards(state, self._scatter(worker, local, positions, mean))
+            state = state._replace(anchor=self.outer.layout.stack(subsets.scatter(worker, anchor, positions, mean)))
+        replaced: OuterLoopState = self.replace_shards(state, subsets.scatter(worker, local, positions, mean))
         return replaced
-
-    def _flatten(self, shards: Values) -> Tensor:
-        parts = [shards[piece.name].flatten(-len(piece.shape)) for piece in self.pieces]
-        lead = torch.broadcast_shapes(*(part.shape[:-1] for part in parts))
-        return torch.cat([part.expand(*lead, -1) for part in parts], -1)
-
-    def _scatter(self, worker: Worker, flat: Tensor, positions: Tensor, values: Tensor) -> Values:
-        """Return the shards in ``flat``, with ``values`` at ``positions``."""
-        lead = torch.broadcast_shapes(flat.shape[:-1], values.shape[:-1])
-        flat = flat.expand(*lead, -1).index_copy(-1, positions, values.expand(*lead, -1))
-        parts = zip(self.pieces, flat.split([piece.size for piece in self.pieces], -1), strict=True)
-        return {piece.name: piece.zero_padding(piece.local(part), worker) for piece, part in parts}
