@@ -12,10 +12,8 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from simdist.errors import RunError
 from simdist.workloads.module_adapter.stage_probe import Crossing, StageContents, describe_split
-from simdist.workloads.module_adapter.stage_values import SplitPoints, ValueKey, ValueTracker, list_tensors
+from simdist.workloads.module_adapter.stage_values import PLAIN_TYPES, SplitPoints, ValueKey, ValueTracker, list_tensors
 from simdist.workloads.stages import Tensors
-
-_PLAIN = (type(None), bool, int, float, str)
 
 
 class _Placeholder(NamedTuple):
@@ -64,7 +62,7 @@ class UnitStandIns:
 
 
 def _describe_argument(x: Any) -> Hashable:
-    return (x.shape, x.dtype) if isinstance(x, Tensor) else x if isinstance(x, _PLAIN) else type(x)
+    return (x.shape, x.dtype) if isinstance(x, Tensor) else x if isinstance(x, PLAIN_TYPES) else type(x)
 
 
 def _describe_outputs(leaves: Sequence[Any], arguments: Sequence[Tensor]) -> list[Any]:

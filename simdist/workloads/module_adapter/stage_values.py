@@ -35,6 +35,7 @@ _IGNORE_OTHERS = frozenset({"expand_as", "reshape_as", "to", "type_as", "view_as
 _CONSUMERS = frozenset(
     {"__array__", "__bool__", "__float__", "__index__", "__int__", "__setitem__", "equal", "item", "numpy", "tolist"}
 )
+PLAIN_TYPES = (type(None), bool, int, float, str)
 _INTERNAL_FILES = (os.path.dirname(torch.__file__) + os.sep, __file__)
 
 #: Calls a unit, given its name, its own call function, and the positional and keyword arguments.
@@ -210,6 +211,13 @@ def intercept_units(points: SplitPoints, caller: UnitCaller | None = None) -> It
 
 def list_tensors(tree: Any) -> list[Tensor]:
     """Return the tensors in nested tuples, lists and dicts."""
+    # This runs for every operation, and tree_leaves is slow, so the common cases come first.
+    if isinstance(tree, Tensor):
+        return [tree]
+    if isinstance(tree, PLAIN_TYPES):
+        return []
+    if type(tree) in (tuple, list, dict):
+        return [x for item in (tree.values() if isinstance(tree, dict) else tree) for x in list_tensors(item)]
     return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
