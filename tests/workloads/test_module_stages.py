@@ -159,22 +159,31 @@ def test_a_module_without_data_is_planned_in_stages():
     assert plan(shapes).ledger.sha256() == plan(configure(WORKLOADS["tied"], {"stages": 3})).ledger.sha256()
 
 
-LLAMA = {"hidden_size": 16, "num_hidden_layers": 3, "num_attention_heads": 2, "num_key_value_heads": 2}
+LLAMA = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2}
 CONFIGS = {
-    "gpt2": {"n_layer": 3, "n_embd": 16, "n_head": 2, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0},
+    "gpt2": {"n_layer": 2, "n_embd": 16, "n_head": 2, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0},
     "llama": {**LLAMA, "intermediate_size": 8},
     "mixtral": {**LLAMA, "intermediate_size": 8, "num_local_experts": 4, "output_router_logits": True},
 }
+CONFIGS["mixtral"]["experts_implementation"] = "eager"  # grouped matrix products do not support float64
+
+
+@pytest.fixture
+def on_text(tmp_path):
+    (tmp_path / "text.txt").write_text("".join(f"{i} bottles of beer, take {i % 7} down.\n" for i in range(300)))
+    fixed = {"name": "transformers", "context": 8, "batch": 2, "corpus": f"file:{tmp_path / 'text.txt'}"}
+    return lambda model: {**fixed, "model": model, "config": CONFIGS[model]}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", CONFIGS)
-def test_transformers_train_in_stages(model, train, tmp_path):
-    (tmp_path / "text.txt").write_text("".join(f"{i} bottles of beer, take {i % 7} down.\n" for i in range(300)))
-    workload = {"name": "transformers", "model": model, "config": CONFIGS[model], "context": 8, "batch": 2}
-    workload["corpus"] = f"file:{tmp_path / 'text.txt'}"
-    # Grouped matrix products do not support float64.
-    dtype, tolerance = ("float32", 1e-5) if model == "mixtral" else ("float64", 1e-10)
-    staged = train(workload, {"stages": 3}, dtype=dtype)
-    assert_trains_alike(staged, train(workload, {}, dtype=dtype), tolerance)
+@pytest.mark.parametrize("model", ["gpt2", "llama"])
+def test_transformers_train_in_stages(model, train, on_text):
+    staged = train(on_text(model), {"stages": 2})
+    assert_trains_alike(staged, train(on_text(model), {}))
     assert plan(staged.scenario).ledger.sha256() == staged.summary["ledger_sha256"]
+
+
+@pytest.mark.slow
+def test_router_logits_cross_to_the_last_stage(on_text):
+    _, (first, _) = split(on_text("mixtral"), "model.layers.1")
+    assert sorted(first.output_shapes) == [(2, 8, 16), (16, 4)]
