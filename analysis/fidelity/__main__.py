@@ -14,7 +14,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 PARTS = (
     *("simgrid", "real_links", "far_links", "training"),
-    *("nccl_tests", "throughputs", "published", "published_runs", "local_updates"),
+    *("nccl_tests", "throughputs", "published", "published_runs", "local_updates", "pipelines"),
 )
 #: Maximum relative error allowed for payloads of 256 KiB and above.
 WORST = 0.10

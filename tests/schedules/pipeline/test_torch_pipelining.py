@@ -1,4 +1,4 @@
-"""GPipe and 1F1B match ``torch.distributed.pipelining`` in their order of passes, their messages and their gradients."""
+"""GPipe and 1F1B match ``torch.distributed.pipelining`` in their order of passes, messages and gradients."""
 
 from __future__ import annotations
 
