@@ -76,6 +76,7 @@ class Side:
         reports: whether the last output line is JSON.
         threads: threads per process; defaults to ``Size.threads``.
         source: returns the source tree in which the commands run; defaults to this one.
+        once: whether the side is so slow that its sample from the first round serves all rounds.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Side:
     reports: bool = True
     threads: int | None = None
     source: Callable[[], Path] = field(default=lambda: ROOT)
+    once: bool = False
 
 
 @dataclass(frozen=True)

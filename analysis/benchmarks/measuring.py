@@ -57,6 +57,9 @@ class Sampler:
         for number in range(1, case.rounds + 1):
             found: dict[str, Sample] = {}
             for side, argv in sides:
+                if side.once and rounds:
+                    found[side.name] = rounds[0][side.name]
+                    continue
                 self._tell(f"{case.name}, round {number} of {case.rounds}: {side.name}")
                 found[side.name] = self._sample(side, argv, case.limit_seconds)
             check_agreement(case, found)

@@ -72,6 +72,13 @@ def test_sides_are_measured_in_turns_in_fresh_processes(tmp_path: Path) -> None:
     assert [sorted(round_) for round_ in found["rounds"]] == [["a", "b"]] * 3
 
 
+def test_a_slow_side_is_sampled_in_the_first_round_only() -> None:
+    code = "import json, os; print(json.dumps({'process': os.getpid()}))"
+    first, second = SILENT.measure(a_case(script("slow", code, once=True), script("fast", code)))["rounds"]
+    assert first["slow"] == second["slow"]
+    assert first["fast"]["process"] != second["fast"]["process"]
+
+
 def test_ratios_are_of_samples_of_the_same_round() -> None:
     """A moment that slows both sides down leaves the ratio alone."""
     slow = {"step_seconds": [0, 0, 8.0]}, {"step_seconds": [0, 0, 4.0]}
@@ -150,8 +157,8 @@ def test_a_side_runs_and_is_prepared_in_its_own_source_tree(tmp_path: Path) -> N
 
 def test_every_case_has_its_targets_and_describes_its_sides() -> None:
     targets = {q.what: q.limit for case in all_cases(FULL).values() for q in case.questions if q.limit is not None}
-    ratios = [0.05, 0.05, *[0.1] * 22, 1 / 3, 0.5, 0.5, 1.0, 1.0, 1.15, 1.2, 1.25, 1.25, 1.3, 1.35, 1.4]
-    limits = [*ratios, *[1.5] * 6, 2.0, 2.0, 2.0, 4.0, 5.0, 20.0, *[1.5e9] * 4]
+    ratios = [0.05, 0.05, *[0.1] * 22, 1 / 3, 0.5, 0.5, 1.0, 1.0, 1.15, 1.2, 1.25, 1.25, 1.3, 1.3, 1.35, 1.4]
+    limits = [*ratios, *[1.5] * 7, *[2.0] * 4, 4.0, 5.0, 20.0, *[1.5e9] * 4]
     assert sorted(targets.values()) == limits, targets
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
