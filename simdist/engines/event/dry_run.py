@@ -61,10 +61,13 @@ class EventDryRun:
         """Run the workers until each has finished or is deadlocked, and return the bytes that each one holds."""
         runners = []
         try:
+            # All workers start before any of them trains, which would free the initial parameters that they share.
             for worker in self._workers:
                 worker.ops.offers_uniform_calls = True
                 with self._mode:
-                    runners.append(runner := WorkerRunner(self._script, worker, self._share_without_requests))
+                    runners.append(WorkerRunner(self._script, worker, self._share_without_requests))
+            for runner in runners:
+                with self._mode:
                     runner.send(None)
                 self._advance(runner)
                 while self._ready:

@@ -85,6 +85,8 @@ def add_kernel_tasks(graph: StepGraph, seconds: Callable[[GraphTask], float]) ->
     Returns:
         The new graph, and the duration of each added task by task index.
     """
+    if not any(task.overlaps_passes for task in graph.tasks):
+        return graph, {}
     tasks: list[GraphTask] = []
     kernel_seconds: dict[int, float] = {}
     new_indices: list[int] = []  # new index of each original task
