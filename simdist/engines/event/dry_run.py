@@ -141,7 +141,7 @@ class EventDryRun:
         key = x.shape, x.dtype, request.label, request.tag, request.wait, request.queued
         if x.is_meta and key in self._encoded:
             op, received = self._encoded[key]
-            return replace(op, to=request.to), received
+            return (op if op.to == request.to else replace(op, to=request.to)), received
         op, letter = encode_message(self._wiring, request, runner.index, runner.sent)
         received = decode_message(self._wiring, letter)
         if x.is_meta:

@@ -16,7 +16,7 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.roofline import ComputeModel
-from simdist.timing.graph.sections import split_at_barriers
+from simdist.timing.graph.sections import find_sections
 from simdist.timing.graph.tasks import GraphTask, StepGraph, private_stream
 
 #: Each rank moves factor * payload * (ranks - 1) / ranks bytes, where the factor defaults to 1: the "bus bandwidth" of
@@ -91,7 +91,7 @@ def add_kernel_tasks(graph: StepGraph, seconds: Callable[[GraphTask], float]) ->
     kernel_seconds: dict[int, float] = {}
     new_indices: list[int] = []  # new index of each original task
     previous_kernels: tuple[int, ...] = ()
-    for part, _ in split_at_barriers(graph):
+    for part in find_sections(graph):
         section_kernels: list[int] = []
         for task, earlier in zip(graph.tasks[part], graph.dependencies[part], strict=True):
             barrier = previous_kernels if all(number < part.start for number in earlier) else ()

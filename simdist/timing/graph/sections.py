@@ -14,12 +14,11 @@ from simdist.timing.graph.closed_form import TaskTimes
 from simdist.timing.graph.tasks import StepGraph
 
 
-def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
-    """Split a task graph at its barriers, and yield each section as a slice of task indices and a subgraph.
+def find_sections(graph: StepGraph) -> list[slice]:
+    """Return the task indices of each section between the barriers of a task graph.
 
     On each worker, every task of a section depends on all tasks of the earlier sections.
     """
-    tasks = graph.tasks
     ancestors: list[int] = []  # bit mask of each task's transitive dependencies
     for waits_for in graph.dependencies:
         mask = 0
@@ -30,12 +29,17 @@ def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
     below = [(~mask & (mask + 1)).bit_length() - 1 for mask in ancestors]
     least = list(accumulate(reversed(below), min))[::-1]
     cuts = [number for number, bound in enumerate(least) if bound >= number]
-    for start, stop in pairwise([*cuts, len(tasks)]):
+    return [slice(start, stop) for start, stop in pairwise([*cuts, len(graph.tasks)])]
+
+
+def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
+    """Yield each section of :func:`find_sections` as a slice of task indices and a subgraph."""
+    for part in find_sections(graph):
         section_tasks = tuple(
-            replace(task, after=tuple(earlier - start for earlier in task.after if earlier >= start))
-            for task in tasks[start:stop]
+            replace(task, after=tuple(earlier - part.start for earlier in task.after if earlier >= part.start))
+            for task in graph.tasks[part]
         )
-        yield slice(start, stop), StepGraph(graph.step, section_tasks)
+        yield part, StepGraph(graph.step, section_tasks)
 
 
 def simulate_sections(
