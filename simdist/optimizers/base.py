@@ -16,7 +16,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
 from pydantic import AfterValidator
 from torch import Tensor
 
-from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, average_stacked_moment
+from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
 from simdist.optimizers.stack import Stack as Stack
 from simdist.program import MeshShape, Worker, together
 from simdist.program.state_layout import StateLayout
@@ -193,6 +193,17 @@ class Rule(Settings, ABC):
             *(average_stacked_moment(self.orient(stack), getattr(state, n), n, moments[n], worker) for n in names)
         )
         return state._replace(**dict(zip(names, means, strict=True))) if names else state
+
+    async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> Any:
+        """Return one worker's ``state`` with ``transform`` applied to each moment that has the parameters' shape."""
+        turned, new = self.orient(stack).turned, {}
+        for name, order in self.describe_moments().items():
+            if isinstance(x := getattr(state, name, None), Tensor):
+                x = x.mT if turned else x
+                if x.shape == (stack.count, stack.rows, *stack.shape[1:]):
+                    x = await transform(x, order, True)
+                    new[name] = x.mT if turned else x
+        return state._replace(**new) if new else state
 
     def bound_moments(self, state: Any) -> Any:
         """Return ``state`` with its first moment limited to what its second moment allows, if the update divides them.

@@ -17,6 +17,9 @@ from simdist.program import Worker
 #: 1 for a momentum, which is linear in the gradients; 2 for a non-negative measure of their size.
 MomentOrder: TypeAlias = Literal[1, 2]
 
+#: Maps (a moment ``[entries, rows, ...]``, its order, whether it has only this worker's rows) to its new value.
+MomentTransform: TypeAlias = Callable[[Tensor, MomentOrder, bool], Awaitable[Tensor]]
+
 _FIRST = ("momentum", "mean", "exp_avg", "momentum_buffer", "grad_avg", "exp_avg_slow")
 _SECOND = (
     *("square", "row_squares", "exp_avg_sq", "max_exp_avg_sq", "exp_avg_var", "exp_inf", "square_avg", "acc_delta"),

@@ -36,7 +36,7 @@ from torch.optim import Optimizer
 from simdist.errors import InputError
 from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
-from simdist.optimizers.moments import AdamSettings, MomentOrder
+from simdist.optimizers.moments import AdamSettings, MomentOrder, MomentTransform
 from simdist.optimizers.torch_bridge.distributed_step import (
     TorchState,
     count_state_bytes,
@@ -52,7 +52,7 @@ from simdist.optimizers.torch_bridge.elementwise import (
     short_import_path,
 )
 from simdist.optimizers.torch_bridge.functional_step import has_modes, isolate_rng
-from simdist.optimizers.torch_bridge.moments import average_torch_moments, bound_torch_moments
+from simdist.optimizers.torch_bridge.moments import average_torch_moments, bound_torch_moments, transform_torch_moments
 from simdist.optimizers.torch_bridge.probe import measure_sharding_error, probe_optimizer
 from simdist.optimizers.torch_bridge.resharding import reshard_torch_state
 from simdist.optimizers.torch_bridge.signature import Signature, inspect_optimizer
@@ -251,6 +251,9 @@ class TorchOptimizer(Rule):
         self, stack: Stack, state: Any, moments: Mapping[str, MomentOrder], worker: Worker
     ) -> TorchState:
         return await average_torch_moments(stack, state, moments, worker, self.on_shards)
+
+    async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> TorchState:
+        return await transform_torch_moments(stack, state, self.describe_moments(), transform, self.on_shards)
 
     def bound_moments(self, state: Any) -> TorchState:
         return bound_torch_moments(self, state)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers.base import Stack
-from simdist.optimizers.moments import MomentOrder, average_moment, bound_adam_mean
+from simdist.optimizers.moments import MomentOrder, MomentTransform, average_moment, bound_adam_mean
 from simdist.optimizers.torch_bridge.distributed_step import SteppableOptimizer, TorchState
 from simdist.optimizers.torch_bridge.functional_step import run_functional_step
 from simdist.optimizers.torch_bridge.state_snapshots import KIND, OptimizerSnapshot
@@ -77,6 +77,23 @@ async def average_torch_moments(
 
     means = dict(zip(names, await together(*map(average, names)), strict=True))
     return edit_parameter_states(state, lambda index, _: {name: x[index] for name, x in means.items()})
+
+
+async def transform_torch_moments(
+    stack: Stack, state: TorchState, moments: Mapping[str, MomentOrder], transform: MomentTransform, on_shards: bool
+) -> TorchState:
+    """Apply ``transform`` to those of ``moments`` that one worker's state holds in the shape of the parameters."""
+    if not state.steps:
+        return state
+    fields, new = [get_parameter_state(snapshot) for snapshot in state.held["memories"]], {}
+    shape = (stack.count, stack.rows, *stack.shape[1:]) if on_shards else stack.shape
+    for name, order in moments.items():
+        if all(isinstance(f.get(name), Tensor) and f[name].shape == shape for f in fields):
+            x = await transform(
+                fields[0][name] if on_shards else torch.stack([f[name] for f in fields]), order, on_shards
+            )
+            new[name] = [x] if on_shards else list(x)
+    return edit_parameter_states(state, lambda index, _: {name: x[index] for name, x in new.items()})
 
 
 def bound_torch_moments(rule: SteppableOptimizer, state: TorchState) -> TorchState:
