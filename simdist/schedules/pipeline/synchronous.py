@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import ClassVar, Literal
 
 from simdist.parallelism.job import Job
@@ -25,8 +26,9 @@ class PipelineSchedule(Schedule):
     compresses: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
 
-    def kind(self, step: int) -> None:
+    def kind(self, step: int) -> Hashable:
         """Return the same key (None) for every step, telling dry runs that all steps issue the same operations."""
+        return None
 
     def count_in_flight(self, stage: int, stages: int, micro_batches: int) -> int:
         return micro_batches if self.order == "gpipe" else super().count_in_flight(stage, stages, micro_batches)
