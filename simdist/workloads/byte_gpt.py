@@ -29,7 +29,7 @@ from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.flops import PassCost, cost_of
 from simdist.workloads.partition import Partition, PartitionSetting
-from simdist.workloads.residual_stream import ResidualStream
+from simdist.workloads.residual_stream import METRIC_SUFFIX, ResidualStream, normalize_by_metric
 from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
 
@@ -277,8 +277,10 @@ def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> part
 
 # The norm and the attention of decoder_blocks round differently or save other tensors for the backward pass. Using them
 # here would change this workload's losses and memory estimates.
-def _norm(x: Tensor, gain: Tensor) -> Tensor:
-    return x * (x.square().mean(-1, keepdim=True) + NORM_EPS).rsqrt() * gain
+def _norm(x: Tensor, params: dict[str, Tensor], gain: str) -> Tensor:
+    if (metric := params.get(gain + METRIC_SUFFIX)) is not None:
+        return normalize_by_metric(x, metric, NORM_EPS)
+    return x * (x.square().mean(-1, keepdim=True) + NORM_EPS).rsqrt() * params[gain]
 
 
 def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
@@ -297,7 +299,7 @@ def _block(
     """Run one block on the residual stream ``x`` [batch, context, width]."""
     p = parts.select_params(params, prefix)
 
-    h = _norm(x, p["norm1"])
+    h = _norm(x, p, "norm1")
     # [batch, context, width] -> [batch, heads, context, width / heads]
     q, k, v = (
         (h @ p[f"attn.{name}"].mT).view(*x.shape[:2], settings.heads, -1).transpose(1, 2) for name in ("q", "k", "v")
@@ -305,7 +307,7 @@ def _block(
     y = _attend(parts.apply_rotary(q, tables), parts.apply_rotary(k, tables), v, tables.mask)
     x = x + y.transpose(1, 2).flatten(2) @ p["attn.out"].mT
 
-    h = _norm(x, p["norm2"])
+    h = _norm(x, p, "norm2")
     up = h @ p["mlp.up"].mT
     inner = F.silu(h @ p["mlp.gate"].mT) * up if settings.mlp == "swiglu" else F.relu(up).square()
     return x + inner @ p["mlp.down"].mT
@@ -313,7 +315,7 @@ def _block(
 
 def _read_out(params: dict[str, Tensor], x: Tensor) -> Tensor:
     """Return logits [batch, context, 256]."""
-    return _norm(x, params["norm"]) @ params["head"].mT
+    return _norm(x, params, "norm") @ params["head"].mT
 
 
 def _units(settings: ByteGPT) -> tuple[Unit, ...]:

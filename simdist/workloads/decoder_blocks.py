@@ -15,6 +15,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from simdist.workloads.residual_stream import METRIC_SUFFIX, normalize_by_metric
+
 Params = dict[str, Tensor]
 #: Maps (queries, keys, values) to an output with the shape of the queries.
 Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
@@ -55,6 +57,10 @@ def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
 def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
     """Apply LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
     gain, bias = params[f"{name}.weight"], params.get(f"{name}.bias")
+    if (metric := params.get(f"{name}.weight{METRIC_SUFFIX}")) is not None:
+        if bias is None:
+            return normalize_by_metric(x, metric, EPS)
+        return normalize_by_metric(x - x.mean(-1, keepdim=True), metric, EPS) + bias
     if bias is None:
         return F.rms_norm(x, gain.shape, gain, EPS)
     return F.layer_norm(x, gain.shape, gain, bias, EPS)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from simdist.compute_types import Checkpointing
@@ -15,6 +16,7 @@ from simdist.errors import InputError
 from simdist.parallelism.job import Job
 from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.split import split_model
+from simdist.program import Worker
 from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, Task
 
@@ -66,3 +68,15 @@ def replace_task(job: Job, task: AdaptedDecoder) -> Job:
         split_at = [segments[stage.segments[0].start].unit for stage in stages[1:]]
         stages = split_model(task, len(stages), split_at, lambda index: job.stages[index].in_flight)
     return replace(job, task=task, stages=stages, rule=job.rule.allow_external_updates(job.mesh.shards))
+
+
+def take_rows(x: Tensor, worker: Worker) -> Tensor:
+    """Return this worker's rows of the matrix ``x``, zero-padded like the shard of a parameter with as many rows."""
+    shards = worker.mesh.shards
+    rows: Tensor = shards.share(worker.ops.alike(F.pad(x, (0, 0, 0, -len(x) % shards.size))), -2)
+    return rows
+
+
+def name_dtype(dtype: torch.dtype) -> str:
+    """Return the ledger's codec for a payload that is sent unchanged in ``dtype``."""
+    return str(dtype).removeprefix("torch.")

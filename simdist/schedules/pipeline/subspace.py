@@ -17,12 +17,11 @@ from simdist.parallelism.pipeline.links import Direction, PlainLink, StageLink, 
 from simdist.parallelism.pipeline.passes import PipelineStep
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica import Replica, WorkerState
-from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker
 from simdist.program.objective import MicroBatch
 from simdist.program.program import Program, Report
 from simdist.program.random import normal
-from simdist.schedules.pipeline.adapted_decoder import AdaptedDecoder, replace_task
+from simdist.schedules.pipeline.adapted_decoder import AdaptedDecoder, name_dtype, replace_task, take_rows
 from simdist.schedules.pipeline.synchronous import PipelineSchedule
 from simdist.schedules.schedule import schedules
 from simdist.settings import PositiveInt
@@ -116,7 +115,7 @@ class SubspaceLink(StageLink):
         if direction == "activations":
             ids = x.new_empty(x.shape[:-1]) if x.is_meta else self._model.stream.read_tokens(micro.data)
             tensor = f"{name_boundary(self._index, self._index + 1)}.tokens"
-            sender = worker.across_stages().labelled(direction, tensor, "packed", _name_dtype(self._id_dtype))
+            sender = worker.across_stages().labelled(direction, tensor, "packed", name_dtype(self._id_dtype))
             await sender.send(self._index + 1, ids.to(self._id_dtype), tag="tokens", wait=False, queued=True)
 
     async def receive(self, worker: Worker, direction: Direction, micro: MicroBatch) -> Tensors:
@@ -171,13 +170,13 @@ class SubspaceProgram(Program):
             4.0 * numel * model.rank, "project", memory_bytes=2 * numel * like.itemsize, kernels=4 * len(self._pieces)
         )
         for piece in (piece for piece in self._pieces if piece.name in model.stream.tables):
-            fixed = 0 if like.is_meta else _take_rows(model.fixed[piece.name], piece, worker)
+            fixed = 0 if like.is_meta else take_rows(model.fixed[piece.name], worker)
             projected[piece.name] = local[piece.name] @ basis @ basis.mT + fixed
         if writers := [piece for piece in self._pieces if piece.name in model.stream.writers]:
             # Writers are sharded along the stream, so their coordinates are a sum over the shards.
-            rows = _take_rows(basis, writers[0], worker)
+            rows = take_rows(basis, worker)
             columns = [local[p.name].unsqueeze(-1) if len(p.shape) == 1 else local[p.name] for p in writers]
-            shards = worker.labelled("subspace", "weights", "packed", _name_dtype(like.dtype)).mesh.shards
+            shards = worker.labelled("subspace", "weights", "packed", name_dtype(like.dtype)).mesh.shards
             coordinates = await shards.sum(torch.cat([rows.mT @ x for x in columns], -1))
             for piece, x in zip(writers, (rows @ coordinates).split([x.shape[-1] for x in columns], -1), strict=True):
                 projected[piece.name] = x.squeeze(-1) if len(piece.shape) == 1 else x
@@ -191,14 +190,3 @@ class SubspaceProgram(Program):
         tables = sum(prod(p.shape) for unit in model.units for p in unit.params if p.name in model.stream.tables)
         sizes["parameters"] += (tables + model.width * model.rank) * state.params[0].itemsize
         return sizes
-
-
-def _take_rows(x: Tensor, piece: Piece, worker: Worker) -> Tensor:
-    """Return the rows of the matrix ``x`` that match this worker's shard of ``piece``."""
-    shards = worker.mesh.shards
-    rows: Tensor = shards.share(worker.ops.alike(F.pad(x, (0, 0, 0, piece.rows * shards.size - len(x)))), -2)
-    return rows
-
-
-def _name_dtype(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

@@ -1,0 +1,187 @@
+"""Unextractable Protocol Models (arXiv 2605.23464): stages whose weights fit together only at one time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.compute_types import to_matmul_dtype
+from simdist.errors import InputError
+from simdist.linalg.flops import count_inverse, count_qr
+from simdist.optimizers.moments import MomentOrder
+from simdist.optimizers.param_groups import Assignment
+from simdist.parallelism.job import Job
+from simdist.parallelism.layout import Values
+from simdist.parallelism.pipeline.links import name_boundary
+from simdist.parallelism.replica import Replica, WorkerState
+from simdist.program import Worker
+from simdist.program.program import Program, Report
+from simdist.schedules.pipeline.adapted_decoder import name_dtype, replace_task, take_rows
+from simdist.schedules.pipeline.synchronous import PipelineSchedule
+from simdist.schedules.pipeline.upm_model import MorphedDecoder
+from simdist.schedules.schedule import schedules
+from simdist.settings import Fraction, PositiveInt
+
+MORPH = "morph"
+
+
+@schedules.register("upm")
+class UPM(PipelineSchedule):
+    """Unextractable Protocol Models: stages keep changing their basis, so copies from different times do not fit.
+
+    In a morph, each stage draws a transform T, folds it into its last matrix and sends it to the next stage, which
+    rewrites its weights and optimizer moments for the residual stream ``x T``. The model's function does not change.
+    Norm gains are frozen at one. The saved model is an ordinary one, in the original basis.
+
+    Attributes:
+        every: Steps between morphs.
+        epsilon: The logarithms of T's singular values are uniform in [-epsilon, epsilon], less their mean. With 0, T
+            is orthogonal; otherwise each norm costs a product with a width x width matrix.
+    """
+
+    name: str = "upm"
+    every: PositiveInt = 100
+    epsilon: Fraction = 0.0
+
+    @property
+    def cycle(self) -> int:
+        return self.every
+
+    def kind(self, step: int) -> Hashable:
+        return step % self.every == 0
+
+    def adapt_job(self, job: Job) -> Job:
+        if not job.stages:
+            raise InputError(f"mesh.stages: got 1; expected at least 2, because {self.name!r} acts between stages")
+        if any(job.rule.rule_for(role).has_modes for role in ("matrix", "head", "vector")):
+            raise InputError(
+                f"optimizer.name: got {job.rule.name!r}, which keeps a second set of weights that {self.name!r} cannot "
+                "transform; expected an optimizer that evaluates the weights that it trains"
+            )
+        return replace_task(job, MorphedDecoder(job.task, job.stages, self.name, not self.epsilon, job.seed))
+
+    def program(self, job: Job) -> Program:
+        return MorphProgram(job, self)
+
+
+class BasisChange(NamedTuple):
+    """A linear map of parameters or moments: ``x @ right`` for ``readers`` and ``left @ x`` for ``writers``."""
+
+    readers: Collection[str]
+    right: Tensor
+    writers: Collection[str]
+    left: Tensor
+
+    async def apply(self, worker: Worker, values: Values, sharded: bool = True) -> Values:
+        """Return ``values``, which are this worker's shards or full tensors, with readers and writers transformed."""
+        new = {name: (x.to(self.right) @ self.right).to(x) for name, x in values.items() if name in self.readers}
+        if columns := {name: x.reshape(len(x), -1) for name, x in values.items() if name in self.writers}:
+            # Writers are sharded along the stream, so each new row needs all old ones.
+            joined, left = torch.cat(list(columns.values()), -1), self.left
+            if sharded:
+                shards = worker.labelled(MORPH, "writers", "packed", name_dtype(joined.dtype)).mesh.shards
+                joined, left = (await shards.all_gather(joined, -2))[: len(left)], take_rows(left, worker)
+            parts = (left @ joined.to(left)).split([x.shape[-1] for x in columns.values()], -1)
+            for name, x in zip(columns, parts, strict=True):
+                new[name] = x.reshape(values[name].shape).to(values[name]).contiguous()
+        if new:
+            flops, nbytes = (
+                2.0 * len(self.left) * sum(x.numel() for x in new.values()),
+                sum(x.nbytes for x in new.values()),
+            )
+            await worker.labelled(MORPH, "weights").compute(
+                flops,
+                "fold",
+                memory_bytes=2 * nbytes,
+                work="products",
+                format=to_matmul_dtype(self.left.dtype),
+                kernels=len(new),
+            )
+        return values | new
+
+
+class MorphProgram(Program):
+    """One stage's synchronous training step, and its part of each morph."""
+
+    def __init__(self, job: Job, settings: UPM) -> None:
+        stage = job.stage
+        assert stage is not None
+        assert isinstance(stage.split.whole, MorphedDecoder), "the job must come from UPM.adapt_job"
+        self.job, self.settings, self.replica = job, settings, Replica(job)
+        self.model, self.index, self.roles = stage.split.whole, stage.index, stage.split.whole.roles[stage.index]
+
+    async def start(self, worker: Worker) -> WorkerState:
+        return await self.replica.start(worker)
+
+    async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
+        state, report = await self.replica.train(worker, state, step)
+        if step % self.settings.every == 0:
+            state = await self._morph(worker, state, step)
+        if self.job.evaluates(step):
+            report["val_loss"] = await self.replica.validate(worker, state)
+        return state, report
+
+    async def _morph(self, worker: Worker, state: WorkerState, step: int) -> WorkerState:
+        if self.roles.bridge is not None:
+            transform = await self._send_transform(worker, state.still[self.roles.bridge], step)
+            change = BasisChange((), transform, (self.roles.bridge,), transform.mT)
+            state = state._replace(still=await change.apply(worker, state.still))
+        return await self._change_basis(worker, state, *await self._receive_transform(worker)) if self.index else state
+
+    async def _send_transform(self, worker: Worker, like: Tensor, step: int) -> Tensor:
+        """Draw T, which all workers of the stage derive from a shared seed, and send this shard's rows of it."""
+        width, epsilon, dtype = self.model.width, self.settings.epsilon, torch.promote_types(like.dtype, torch.float32)
+        if like.is_meta:
+            transform = like.new_empty(width, width, dtype=dtype)
+        else:
+            transform = self.model.draw_transform(self.index, step, epsilon).to(like.device, dtype)
+        flops = 2 * count_qr(width, width) + 2.0 * width**3 if epsilon else count_qr(width, width)
+        await worker.labelled(MORPH, "transform").compute(flops, "draw", work="factorisation", format="float64")
+        boundary = name_boundary(self.index, self.index + 1)
+        sender = worker.across_stages().labelled(MORPH, boundary, "packed", name_dtype(dtype))
+        await sender.send(self.index + 1, take_rows(transform, worker), tag=MORPH, wait=False, queued=True)
+        return transform
+
+    async def _receive_transform(self, worker: Worker) -> tuple[Tensor, Tensor]:
+        """Return the previous stage's T and its inverse."""
+        width, rows = self.model.width, (await worker.across_stages().receive(self.index - 1, tag=MORPH)).tensor
+        worker = worker.labelled(MORPH, "transform", "packed", name_dtype(rows.dtype))
+        transform = (await worker.mesh.shards.all_gather(rows, -2))[:width]
+        if not self.settings.epsilon:
+            return transform, transform.mT
+        await worker.compute(count_inverse(width), "invert", work="factorisation", format="float64")
+        return transform, torch.linalg.inv(transform.double()).to(transform)
+
+    async def _change_basis(
+        self, worker: Worker, state: WorkerState, transform: Tensor, inverse: Tensor
+    ) -> WorkerState:
+        """Return the state for the stream ``x T``: the weights, their averages and the optimizer's moments."""
+        layout, readers, writers = self.replica.layout, self.roles.readers, self.roles.writers
+        weights = BasisChange(readers, inverse.mT, writers, transform.mT)
+        # Gradients transform by the inverse transpose, and their variances, if uncorrelated, by its squared entries.
+        moments = {
+            1: BasisChange(readers, transform, writers, inverse),
+            2: BasisChange(readers, transform.square(), writers, inverse.square()),
+        }
+
+        async def transform_moment(a: Assignment, x: Tensor, order: MomentOrder, sharded: bool) -> Tensor:
+            return a.joined(await moments[order].apply(worker, a.parted(x), sharded))
+
+        local = await weights.apply(worker, self.replica.local(state, state.params))
+        averages = state.averages and layout.stack(await weights.apply(worker, layout.unstack(state.averages)))
+        rules = [
+            a.rule.bound_moments(await a.rule.transform_moments(a.stack, rule, partial(transform_moment, a)))
+            for a, rule in zip(layout.assignments, state.rules, strict=True)
+        ]
+        still = {name: local[name] for name in state.still}
+        return state._replace(params=layout.stack(local), still=still, rules=rules, averages=averages)
+
+    async def parameters(self, worker: Worker, state: WorkerState) -> Values:
+        return await self.replica.parameters(worker, state)
+
+    def held(self, worker: Worker, state: WorkerState) -> dict[str, float]:
+        return self.replica.held(worker, state)
