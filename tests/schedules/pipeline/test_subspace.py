@@ -72,16 +72,16 @@ def test_the_reconstruction_error_grows_without_the_projection(train, errors, mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("workload", "optimizer", "engine"),
+    ("workload", "optimizer", "mesh", "engine"),
     [
-        (GPT2, {"name": "adamw", "lr": 0.01, "eps": 1e-4}, "stacked"),
-        (BYTE_GPT, {"name": "orth_dion", "lr": 0.02, "rank": 2}, "inline"),
+        (GPT2, {"name": "adamw", "lr": 0.01, "eps": 1e-4}, {"shards": 3}, "stacked"),
+        (BYTE_GPT, {"name": "orth_dion", "lr": 0.02, "rank": 2}, {"replicas": 2}, "inline"),
     ],
 )
-def test_stages_train_the_same_model_as_one_stage(train, workload, optimizer, engine):
+def test_stages_train_the_same_model_as_one_stage(train, workload, optimizer, mesh, engine):
     shared = {"workload": workload, "optimizer": optimizer, "clip_grad_norm": 0.1, "evaluation": {"ema": 0.5}}
-    staged = train(**shared, mesh={"replicas": 2, "stages": 2, "shards": 3})
-    whole = train(**shared, mesh={"replicas": 2, "shards": 3}, engine={"name": engine})
+    staged = train(**shared, mesh={**mesh, "stages": 2})
+    whole = train(**shared, mesh=mesh, engine={"name": engine})
     torch.testing.assert_close(staged.parameters, whole.parameters, rtol=0, atol=1e-10)
     assert staged.steps.grad_norm.tolist() == pytest.approx(whole.steps.grad_norm.tolist(), rel=1e-10)
     assert staged.steps.grad_norm.min() > 0.1

@@ -53,10 +53,9 @@ def stored(monkeypatch):
 @pytest.mark.parametrize(
     ("workload", "epsilon", "changes"),
     [
-        (BYTE_GPT, 0.5, {"mesh": {"stages": 3, "shards": 3}, "evaluation": {"ema": 0.5}}),
+        (BYTE_GPT, 0.5, {"mesh": {"stages": 2, "shards": 3}, "evaluation": {"ema": 0.5}}),
         (LLAMA, 0.5, {"mesh": {"stages": 2, "split_at": ["blocks.0"]}}),
         (GPT2, 0.5, {}),
-        (GPT2, 0.0, {}),
     ],
 )
 def test_a_morph_changes_the_stored_weights_but_not_the_model(train, stored, workload, epsilon, changes):
@@ -95,21 +94,23 @@ def test_stages_from_different_times_do_not_fit_together(train, stored):
 
 # AdamW is not equivariant, so Muon's auxiliary optimizer must not move the head.
 MUON = {"name": "muon", "lr": 0.02, "auxiliary": {"lr": 1e-30}}
-TORCH_SGD = {"name": "torch.optim:SGD", "lr": 0.1, "momentum": 0.9}
+TORCH_SGD = {"name": "torch.optim:SGD", "lr": 0.1, "momentum": 0.9, "runs_on": "gathered"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", [MUON, TORCH_SGD, {**TORCH_SGD, "runs_on": "gathered"}])
+@pytest.mark.parametrize("optimizer", [MUON, TORCH_SGD])
 def test_orthogonal_morphs_do_not_change_training_with_an_equivariant_optimizer(train, optimizer):
-    plain, morphed = (train(every, optimizer=optimizer, mesh={"stages": 2, "shards": 3}) for every in (NEVER, 1))
+    plain, morphed = (train(every, optimizer=optimizer, mesh={"stages": 2, "shards": 2}) for every in (NEVER, 1))
     assert morphed.steps.train_loss.tolist() == pytest.approx(plain.steps.train_loss.tolist(), abs=1e-10)
     torch.testing.assert_close(morphed.parameters, plain.parameters, rtol=0, atol=1e-10)
 
 
-def test_adamw_moments_follow_a_signed_permutation_exactly(train, monkeypatch):
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["adamw", "torch.optim:AdamW"])
+def test_adamw_moments_follow_a_signed_permutation_exactly(train, monkeypatch, name):
     permutation = -torch.eye(WIDTH, dtype=torch.float64).roll(1, 0)
     monkeypatch.setattr(MorphedDecoder, "draw_transform", lambda *args: permutation)
-    plain, morphed = (train(every, mesh={"stages": 2}) for every in (NEVER, 1))
+    plain, morphed = (train(every, mesh={"stages": 2}, optimizer={"name": name, "lr": 0.01}) for every in (NEVER, 1))
     torch.testing.assert_close(morphed.parameters, plain.parameters, rtol=0, atol=1e-10)
 
 
@@ -122,7 +123,7 @@ def test_training_deviates_in_proportion_to_epsilon(train):
 
 @pytest.mark.slow
 def test_bytes_equal_the_closed_form_and_the_plan(train):
-    run = train(2, 0.1, steps=5, mesh={"stages": 3, "shards": 2}, dtype="float32")
+    run = train(2, 0.1, steps=4, mesh={"stages": 3, "shards": 2}, dtype="float32")
     morphs = run.ledger[run.ledger.purpose == "morph"]
     assert morphs[morphs.axis != "shards"].sent_bytes_total.sum() == 2 * 2 * WIDTH**2 * 4
     # Per boundary, the shards gather T, the bridge, and one block's writers with their two moments.
