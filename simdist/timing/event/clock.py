@@ -360,8 +360,12 @@ class EventClock(GraphExecutor):
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def _on_delivered(self, waiting: Submission, number: int, op: SendOp, place: OpPosition, start: float) -> None:
-        self.events.append(event := Event(op, "send", (place,), start, self.now, step=waiting.step))
+    def _on_delivered(
+        self, waiting: Submission, number: int, op: SendOp, place: OpPosition, start: float, departure: float | None
+    ) -> None:
+        self.events.append(
+            event := Event(op, "send", (place,), start, self.now, step=waiting.step, departure=departure)
+        )
         if op.wait:
             waiting.answer(place, event)
             self._end(place.worker, number, start)

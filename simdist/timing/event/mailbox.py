@@ -29,8 +29,9 @@ ReceiveCallback = Callable[[SendOp, OpPosition], None]
 class _Message:
     op: SendOp
     place: OpPosition
-    delivered: Callable[[], None]
+    delivered: Callable[[float | None], None]
     arrived: bool = False
+    departure: float | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -68,8 +69,11 @@ class Mailbox:
         #: Receivers with a new message or a new receive since the last matching pass.
         self._to_match: set[int] = set()
 
-    def send(self, op: SendOp, place: OpPosition, delivered: Callable[[], None]) -> None:
-        """Send a message; raise ProgramError if the target worker does not exist."""
+    def send(self, op: SendOp, place: OpPosition, delivered: Callable[[float | None], None]) -> None:
+        """Send a message; raise ProgramError if the target worker does not exist.
+
+        ``delivered`` gets the time at which a queued message began to leave, or None for any other message.
+        """
         if not 0 <= op.to < self._network.workers:
             raise ProgramError(
                 f"worker {place.worker} sends a message to worker {op.to}; expected 0 to {self._network.workers - 1}"
@@ -138,7 +142,7 @@ class Mailbox:
     def _stream(self, queue: deque[_Message], delay: float = 0.0) -> None:
         """Send the first message of a queue, and then the following ones."""
         message = queue[0]
-        source, op = message.place.worker, message.op
+        source, op, message.departure = message.place.worker, message.op, self._carrier.now
 
         def send_next() -> None:
             queue.popleft()
@@ -161,4 +165,4 @@ class Mailbox:
             ready = channel.popleft()
             self._delivered[target].append((now, source, ready))
             self._to_match.add(target)
-            ready.delivered()
+            ready.delivered(ready.departure)

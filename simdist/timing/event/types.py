@@ -44,6 +44,7 @@ class Event:
         plan: for a collective, the algorithm that executed it.
         step: the training step in which the first worker in ``places`` issued the operation.
         detached: whether it is a non-blocking collective, which may end after its workers have finished ``step``.
+        departure: for a send that may queue behind others, the time at which it began to leave.
     """
 
     op: Op
@@ -56,6 +57,7 @@ class Event:
     plan: Plan | None = None
     step: int = 1
     detached: bool = False
+    departure: float | None = None
 
     @property
     def members(self) -> tuple[int, ...]:
