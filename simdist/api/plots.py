@@ -15,6 +15,8 @@ from simdist.results.io.run_reader import Run, align_runs
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+    from simdist.results.figures.report_figure import ReportFigure
+
 
 class Plots:
     """Plots of runs: one line per method, averaged over seeds, with a 95% confidence band.
@@ -81,6 +83,14 @@ class Plots:
         """Plot the size and the labels or sources of each data shard. Requires ``workload.partition``."""
         return self._draw("data_shards", None)
 
+    def pipeline_timeline(self) -> Axes:
+        """Plot the passes, transfers and idle time of each stage, for the first run with ``mesh.stages`` above 1."""
+        from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
+        from simdist.results.figures.style import use_axes
+
+        with use_axes(None):
+            return _get_first_axes(next(draw_pipeline_timelines(self.comparison)))
+
     def pareto(self) -> Axes:
         """Plot final loss against three costs: bytes over the network's slow links, total bytes and simulated time."""
         return self._draw("pareto", None)
@@ -104,6 +114,10 @@ class Plots:
 
         with use_axes(ax):
             drawn = FIGURE_BUILDERS[name](comparison or self.comparison)
-        if drawn.figure is None:
-            raise InputError(f"cannot draw {name}: {drawn.reason}")
-        return ax if ax is not None else drawn.figure.axes[0]
+        return _get_first_axes(drawn, ax)
+
+
+def _get_first_axes(drawn: ReportFigure, ax: Axes | None = None) -> Axes:
+    if drawn.figure is None:
+        raise InputError(f"cannot draw {drawn.name}: {drawn.reason}")
+    return ax if ax is not None else drawn.figure.axes[0]

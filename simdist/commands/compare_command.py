@@ -16,6 +16,7 @@ from simdist.errors import InputError
 from simdist.results.compare.warnings import describe_mesh_changes, describe_revisions
 from simdist.results.config_diff import diff_configs
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
+from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.units import format_size, format_time
 
@@ -52,6 +53,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
+    notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     settings = diff_configs(first.scenario, second.scenario)
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
     numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step

@@ -58,9 +58,10 @@ def _cells(plan: RunEstimate, plans: NamedPlans) -> Iterator[tuple[str, str, str
     for other in dict.fromkeys(entry.otherwise[0] for entry in all_plans if entry.otherwise):
         seconds = dict([plan.otherwise] if plan.otherwise else []).get(other)
         yield time, f"step, gradients in {other}", "within 5 %" if seconds is None else format_time(seconds)
+    staged = any(entry.scenario.mesh.stages > 1 for entry in all_plans)
     for title, key in (
         ("compute", "compute"),
-        ("exposed communication", "exposed_comm"),
+        ("bubbles, exposed communication" if staged else "exposed communication", "exposed_comm"),
         ("hidden communication", "hidden_comm"),
     ):
         yield time, title, format_time(plan.split[f"{key}_seconds"])

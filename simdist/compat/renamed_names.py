@@ -899,10 +899,10 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "tables": "build_tables",
     },
     "simdist.results.reporting.step_timeline": {
-        "Event": "TraceEvent",
+        "Event": "simdist.results.io.trace_reader:TraceEvent",
         "LARGEST": "MAX_TRACE_BYTES",
-        "Other": "TraceMetadata",
-        "Trace": "TraceSchema",
+        "Other": "simdist.results.io.trace_reader:TraceMetadata",
+        "Trace": "simdist.results.io.trace_reader:TraceSchema",
         "WORKERS": "MAX_WORKERS",
         "inside_step": "summarize_trace",
         "network": "build_link_graph",

@@ -91,8 +91,13 @@ class _CellLine:
         print(f"\r{text:<{self._console.width}}", end="\n" if ends else "", file=sys.stderr, flush=True)
 
 
-def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) -> None:
-    """Print the summary table of a run; ``free`` adds a note that compression time was excluded."""
+def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, stages: int = 1) -> None:
+    """Print the summary table of a run.
+
+    Args:
+        free: whether to add a note that compression time was excluded.
+        stages: the number of pipeline stages.
+    """
     table = Table(title=folder.name, show_header=False, title_justify="left")
     table.add_column(style="bold")
     table.add_column()
@@ -106,7 +111,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) 
     table.add_row("train loss", loss("final_train_loss"))
     table.add_row("validation loss", loss("final_val_loss"))
     table.add_row("simulated time", format_time(summary["simulated_seconds"]))
-    table.add_row("per step", _split(summary) + ("; compression time excluded" if free else ""))
+    table.add_row("per step", _split(summary, stages) + ("; compression time excluded" if free else ""))
     table.add_row("wall time", format_time(summary["wall_seconds"]))
     if (slow := summary.get("bottleneck_bytes_per_step")) is not None:
         table.add_row("slow-link bytes", f"{format_size(slow)} per step, all workers")
@@ -119,11 +124,16 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False) 
     Console(markup=False, emoji=False).print(table)
 
 
-def _split(summary: Mapping[str, Any]) -> str:
+def _split(summary: Mapping[str, Any], stages: int) -> str:
     """Describe how the simulated time of an average step splits into compute and communication."""
     busy, exposed, hidden = (summary[f"{kind}_seconds_per_step"] for kind in ("compute", "exposed_comm", "hidden_comm"))
     if busy is None or exposed is None:
         return "not measured"
     # omit the incidental overlap (below 1%) of runs that do not overlap by design
     overlap = f" ({format_time(hidden)} overlapped with communication)" if hidden and hidden >= 0.01 * busy else ""
+    if stages > 1:
+        idle = (
+            f"idle {format_time(exposed)} ({exposed / (busy + exposed or 1.0):.1%}: bubbles and exposed communication)"
+        )
+        return f"compute {format_time(busy)}{overlap}, {idle}"
     return f"compute {format_time(busy)}{overlap}, exposed communication {format_time(exposed)}"

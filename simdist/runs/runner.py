@@ -124,7 +124,7 @@ def execute_run(
             if model is not None:
                 hooks.on_end(model)
     if progress is True:
-        print_summary(recorder.folder, summary, free=scenario.compute.compresses_free)
+        print_summary(recorder.folder, summary, free=scenario.compute.compresses_free, stages=scenario.mesh.stages)
         if "saved_model" in summary:
             bar.log(f"the model is saved in {shown(recorder.folder / summary['saved_model'])}")
         bar.log(f"`{format_command('report', shown(recorder.folder))}` plots the results")

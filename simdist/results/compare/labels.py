@@ -10,12 +10,15 @@ from simdist.results.config_diff import canonical_json, flatten_config
 from simdist.units import parse_rate
 
 _DISPLAY_NAMES = {
+    "1f1b": "1F1B",
     "ada_orth_dion": "Ada-Orth-Dion",
     "adadion_v1": "AdaDion V1",
     "adadion_v2": "AdaDion V2",
     "adadion_v3": "AdaDion V3",
     "adamw": "AdamW",
     "async_local_sgd": "asynchronous local SGD",
+    "async_mesh": "AsyncMesh",
+    "async_pipeline": "asynchronous pipeline",
     "async_server": "asynchronous",
     "demo": "DeMo",
     "diloco": "DiLoCo",
@@ -27,6 +30,7 @@ _DISPLAY_NAMES = {
     # the defaults are left out of labels
     "error_feedback": "",
     "every_step": "",
+    "gpipe": "GPipe",
     "grouped_adamw": "AdamW (two groups)",
     "lion": "Lion",
     "majority_vote": "majority vote",
@@ -65,6 +69,8 @@ _PHRASES = {
     "precision.reduce_dtype": "sums in {}",
     "schedule.every": "every {} steps",
     "steps": "{} steps",
+    "wire.activations": "{} activations",
+    "wire.activation_grads": "{} activation gradients",
     "wire.factors": "{} factors",
     "wire.grads": "{} gradients",
     "wire.params": "{} parameters",
@@ -145,6 +151,8 @@ def format_setting(key: str, value: Any) -> str:
         return f"rank d/{parts:g}" if abs(parts - round(parts)) < 1e-9 else f"rank {value:g} d"
     if key == "schedule.every" and value == 1:
         return "every step"
+    if key == "mesh.stages" and value == 1:
+        return "1 stage"
     return _PHRASES.get(key, title + " {}").format(_format_value(key, value))
 
 

@@ -18,6 +18,8 @@ _WORDS = {
     "grad_reduce": "gradient reduction",
     "batch_test": "batch size tests",
     "outer_sync": "outer synchronization",
+    "activation_grads": "activation gradients",
+    "tied_sync": "tied weights",
 }
 
 
@@ -28,7 +30,7 @@ def traffic_name(purpose: str, axis: str) -> str:
     'parameter gather (shards)'
     """
     words = _WORDS.get(purpose, purpose.replace("_", " "))
-    return f"{words} ({axis})" if axis else words
+    return f"{words} ({axis.replace('stage_workers', 'workers of a stage')})" if axis else words
 
 
 def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, float]:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
-
-from matplotlib.figure import Figure
 
 from simdist.results.compare.best_method import build_target_map, build_worker_map
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
@@ -18,6 +15,7 @@ from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot
 from simdist.results.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
 from simdist.results.figures.loss import plot_loss_vs_bytes, plot_loss_vs_steps, plot_loss_vs_time
 from simdist.results.figures.pareto import plot_pareto
+from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.figures.rank_sweep import (
     collect_nu,
     find_rank_sweep,
@@ -26,6 +24,7 @@ from simdist.results.figures.rank_sweep import (
     plot_loss_by_rank,
     plot_nu_vs_rank,
 )
+from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.style import save_figure
 from simdist.results.figures.time_vs_bandwidth import (
     log_times_by_bandwidth,
@@ -33,6 +32,7 @@ from simdist.results.figures.time_vs_bandwidth import (
     plot_time_vs_bandwidth,
     plot_utilization_vs_bandwidth,
 )
+from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.summary_tables.partition import collect_partitions
 from simdist.results.summary_tables.utilization import UtilizationTable
 
@@ -44,27 +44,6 @@ _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
 
 
-@dataclass(frozen=True)
-class ReportFigure:
-    """One figure of a report, or the reason it was omitted. All strings are plain text.
-
-    Attributes:
-        name: file stem.
-        title: heading in the report.
-        caption: how to read the figure.
-        figure: None if omitted.
-        reason: why it was omitted; empty if drawn.
-        applicable: False if the figure does not apply to this experiment, so its absence needs no notice.
-    """
-
-    name: str
-    title: str
-    caption: str
-    figure: Figure | None
-    reason: str = ""
-    applicable: bool = True
-
-
 def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> list[ReportFigure]:
     """Draw every report figure for which there is data, and give a reason for each omitted one.
 
@@ -72,7 +51,7 @@ def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> li
         used: the methods' compute utilization by bandwidth, if computed.
     """
     *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
-    return [*compared, _utilization(comparison, used), nu, drift]
+    return [*draw_pipeline_timelines(comparison), *compared, _utilization(comparison, used), nu, drift]
 
 
 def _describe_curves(comparison: Comparison) -> str:
@@ -96,7 +75,8 @@ def _loss_vs_bytes(comparison: Comparison) -> ReportFigure:
     title = "Loss by bytes sent"
     if silent := _no_traffic_reason(comparison):
         return ReportFigure("loss_vs_bytes", title, "", None, silent)
-    caption = "Cumulative parameter, gradient and optimizer traffic."
+    activations = "activation, " if has_pipeline(comparison.shown_runs) else ""
+    caption = f"Cumulative {activations}parameter, gradient and optimizer traffic."
     return ReportFigure("loss_vs_bytes", title, caption, plot_loss_vs_bytes(comparison))
 
 
@@ -218,6 +198,8 @@ def _time_split(comparison: Comparison) -> ReportFigure:
         return ReportFigure("time_split", title, "", None, "a run took no simulated time")
     caption = "Mean over steps and workers. Overlapped time is compute that hides communication."
     shown = comparison.first_runs
+    if has_pipeline(shown.values()):
+        caption += " A pipeline has bubbles even if communication takes no time."
     if unknown := [label for label, run in shown.items() if math.isnan(run.mean_seconds("hidden_comm_seconds"))]:
         caption += f" Overlap was not measured for {', '.join(unknown)}."
     return ReportFigure("time_split", title, caption, plot_time_split(comparison))
@@ -228,8 +210,9 @@ def _utilization(comparison: Comparison, used: UtilizationTable | None) -> Repor
     if used is None or not used.bandwidth_rows:
         reason = "utilization was not computed; simdist report does so for synchronous runs with a single bandwidth"
         return ReportFigure("computing_vs_bandwidth", title, "", None, reason, applicable=used is not None)
+    bubbles = "pipeline bubbles, " if has_pipeline(comparison.shown_runs) else ""
     caption = (
-        "The remaining time is exposed communication, optimizer compute and compression. "
+        f"The remaining time is {bubbles}exposed communication, optimizer compute and compression. "
         "Only the bandwidth varies; each method keeps its other network settings."
     )
     curves = {row.label: row.shares for row in used.bandwidth_rows}

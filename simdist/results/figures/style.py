@@ -345,6 +345,11 @@ def size_scale(largest: float) -> tuple[float, str]:
     return next(((scale, unit) for scale, unit in _SIZES if largest >= scale), (1.0, "B"))
 
 
+def time_scale(longest: float) -> tuple[float, str]:
+    """Return (seconds per unit, unit name) of the unit that suits durations up to ``longest`` seconds."""
+    return next(((s, unit) for s, unit in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")) if longest >= s), (1e-9, "ns"))
+
+
 def size_label(size: float) -> str:
     """Format a byte count with a decimal unit.
 

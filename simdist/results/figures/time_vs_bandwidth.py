@@ -28,10 +28,12 @@ from simdist.results.figures.style import (
     plain_number,
     set_bandwidth_axis,
     set_log_ticks,
+    time_scale,
     with_style,
 )
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
+from simdist.results.io.stored_mesh import has_pipeline
 
 #: width of a marker and minimum spacing of vertical labels, as fractions of the axes' width
 MARKER_WIDTH, LABEL_SPACING = 0.022, 0.04
@@ -198,12 +200,12 @@ def plot_time_split(comparison: Comparison) -> Figure:
         )
         for name in ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
     )
-    longest = float((busy + exposed).max())
-    scale, unit = next(((s, u) for s, u in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")) if longest >= s), (1e-9, "ns"))
+    scale, unit = time_scale(float((busy + exposed).max()))
+    bubbles = " and bubbles" if has_pipeline(comparison.shown_runs) else ""
     parts = {
         "compute": busy - hidden,
         "overlapped": hidden,
-        "exposed communication": exposed,
+        f"exposed communication{bubbles}": exposed,
     }
     draw_stacked_bars(axes, {title: values / scale for title, values in parts.items()}, lambda end: f"{end:.3g} {unit}")
     networks = {label: _describe_bandwidth(run) for label, run in comparison.first_runs.items()}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -15,6 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp, SleepOp
+from simdist.program.mesh_shape import MeshShape
+from simdist.results.io.pipeline_events import number_micro_batches
+from simdist.timing.event.types import Event
 from simdist.timing.graph.tasks import COMPUTE
 from simdist.timing.lockstep_clock import StepTimes
 
@@ -57,7 +61,9 @@ class PerfettoTrace:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
-        self._drawn = range(min(workers, MAX_TRACE_WORKERS))
+        #: The name of each traced worker.
+        self._drawn = {worker: f"worker {worker}" for worker in range(min(workers, MAX_TRACE_WORKERS))}
+        self._pipeline: dict[str, Any] = {}
         self._spans: list[_Span] = []
         self._steps = self._overlapped_steps = 0
         self._in_flight = False
@@ -93,15 +99,45 @@ class PerfettoTrace:
                 if end[worker] > begin[worker]  # a collective in a group of one takes no time
             ]
 
-    def add_event(self, op: Op, workers: Iterable[int], start: float, end: float) -> None:
+    def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
+        """Add the events of asynchronous workers, which cover the first ``steps`` steps in full.
+
+        In a pipeline, each also gets its step, a pass its micro-batch, and a message its receiver.
+        """
+        staged = mesh.stages > 1
+        if staged:
+            self._select_stages(mesh, steps)
+        # A queued message is drawn from its departure, without the time that it waited for earlier ones.
+        timed = [(event.departure or event.start, event) for event in events]
+        numbers = number_micro_batches(event for _, event in timed) if staged else {}
+        for start, event in sorted(timed, key=lambda pair: pair[0]):
+            args = {"step": event.step} if staged else {}
+            if isinstance(event.op, ComputeOp) and event.places[0] in numbers:
+                args["micro_batch"] = numbers[event.places[0]]
+            elif staged and isinstance(event.op, SendOp):
+                args["to"] = event.op.to
+            self.add_event(event.op, event.members, start, event.end, **args)
+
+    def _select_stages(self, mesh: MeshShape, steps: int) -> None:
+        """Trace whole pipelines, at least that of replica 0 and shard 0, and name the workers by their position."""
+        pipelines = mesh.list_groups("stages")[: max(1, MAX_TRACE_WORKERS // mesh.stages)]
+        axes = [axis for axis in ("replicas", "stages", "shards") if mesh.size(axis) > 1]
+        self._pipeline = {"workers": pipelines[0], "steps": steps}
+        self._drawn = {
+            worker: f"worker {worker} ({', '.join(f'{axis[:-1]} {mesh.place(axis, worker)}' for axis in axes)})"
+            for worker in sorted(chain.from_iterable(pipelines))
+        }
+
+    def add_event(self, op: Op, workers: Iterable[int], start: float, end: float, **more: Any) -> None:
         """Add an operation of asynchronous workers; calls must be ordered by start time.
 
         Operations that overlap on the same stream of a worker, such as concurrent messages, get separate rows.
+        ``more`` is added to the event's arguments.
         """
         if not end > start:
             return
-        stream, title, args = _stream(op), _title([op]), _args([op])
-        for worker in set(workers).intersection(self._drawn):
+        stream, title, args = _stream(op), _title([op]), {**more, **_args([op])}
+        for worker in {worker for worker in workers if worker in self._drawn}:
             number = 1
             while start < self._busy_until.get((worker, row := _numbered(stream, number)), 0.0):
                 number += 1
@@ -126,10 +162,11 @@ class PerfettoTrace:
             "displayTimeUnit": "ms",
             "otherData": {
                 "times": "simulated microseconds",
-                "steps": f"the first {MAX_TRACE_STEPS} at most{later}",
+                "steps": f"the first {self._pipeline.get('steps', MAX_TRACE_STEPS)} at most{later}",
                 "workers": f"{len(self._drawn)} of {self._workers}",
                 "links": links,
                 LINK_LOAD_KEY: load,
+                **({"pipeline": self._pipeline} if self._pipeline else {}),
             },
         }
         path.write_text(json.dumps(trace), encoding="utf-8")
@@ -144,8 +181,8 @@ class PerfettoTrace:
     def _metadata_events(self) -> Iterator[dict[str, Any]]:
         rows = self._rows()
         used = {(span.worker, span.row) for span in self._spans}
-        for worker in self._drawn:
-            yield _metadata("process_name", worker, 0, name=f"worker {worker}")
+        for worker, name in self._drawn.items():
+            yield _metadata("process_name", worker, 0, name=name)
             yield _metadata("process_sort_index", worker, 0, sort_index=worker)
             for row, number in rows.items():
                 if (worker, row) in used:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
@@ -75,15 +75,19 @@ def _describe_data(settings: Mapping[str, Any]) -> str:
     return "built into the workload"
 
 
-def _describe_meshes(settings: Iterable[Mapping[str, Any]]) -> str:
-    meshes = [*dict.fromkeys((str(one.get("mesh.replicas", 1)), str(one.get("mesh.shards", 1))) for one in settings)]
+def _describe_meshes(settings: Sequence[Mapping[str, Any]]) -> str:
+    staged = any(one.get("mesh.stages", 1) != 1 for one in settings)
+    axes = ("replicas", "stages", "shards") if staged else ("replicas", "shards")
+    meshes = [*dict.fromkeys(tuple(str(one.get(f"mesh.{axis}", 1)) for axis in axes) for one in settings)]
     if len(meshes) > 1:
-        return f"{_list_values(map(' × '.join, meshes))} (replicas × shards)"
-    [(replicas, shards)] = meshes
+        return f"{_list_values(map(' × '.join, meshes))} ({' × '.join(axes)})"
+    [mesh] = meshes
+    replicas, shards = mesh[0], mesh[-1]
     if replicas == shards == "1":
-        return "1 worker"
+        return f"{mesh[1]} pipeline stages" if staged else "1 worker"
     kind = "FSDP" if replicas == "1" else "DDP" if shards == "1" else "HSDP"
-    return f"{_count(replicas, 'replica')} × {_count(shards, 'shard')} ({kind})"
+    sizes = " × ".join(_count(size, axis.removesuffix("s")) for size, axis in zip(mesh, axes, strict=True))
+    return f"{sizes} ({kind}{' in each pipeline stage' if staged else ''})"
 
 
 def _describe_network(comparison: Comparison) -> str:

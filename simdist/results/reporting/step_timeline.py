@@ -6,46 +6,18 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any
-
-from pydantic import Field, ValidationError
-from typing_extensions import TypedDict
+from typing import Any
 
 from simdist.errors import InputError
 from simdist.results.figures.bytes import traffic_name
-from simdist.results.io.perfetto import LINK_LOAD_KEY, WAIT_ROW
-from simdist.results.io.schemas import Amount, Count, FileSchema, damaged_file_error, read_json
+from simdist.results.io.perfetto import WAIT_ROW
+from simdist.results.io.schemas import damaged_file_error
+from simdist.results.io.trace_reader import TraceEvent, read_trace
 
 #: maximum numbers of workers and of spans (over all workers) in the timeline
 MAX_WORKERS, MAX_SPANS = 8, 3000
 #: size in bytes above which a trace is not loaded
 MAX_TRACE_BYTES = 50_000_000
-
-
-class TraceEvent(TypedDict, total=False):
-    """An event in Chrome's trace format; a TypedDict because a trace may hold 100,000 of them."""
-
-    ph: str
-    name: str
-    pid: Count
-    tid: Count
-    ts: Amount
-    dur: Amount
-    args: dict[str, Any]
-
-
-class TraceMetadata(FileSchema):
-    """Schema of the ``otherData`` section of ``trace.json``."""
-
-    links: str = ""
-    load: dict[str, Annotated[float, Field(ge=0, le=1e9)]] | None = Field(None, alias=LINK_LOAD_KEY)
-
-
-class TraceSchema(FileSchema):
-    """Schema of ``trace.json``."""
-
-    traceEvents: list[TraceEvent] = Field(default_factory=list)
-    otherData: TraceMetadata = Field(default_factory=TraceMetadata)
 
 
 def summarize_trace(path: Path) -> dict[str, Any]:
@@ -56,7 +28,7 @@ def summarize_trace(path: Path) -> dict[str, Any]:
     try:
         if path.is_file() and path.stat().st_size > MAX_TRACE_BYTES:
             return {"missing": "trace.json is too large for a page; open it in Perfetto"}
-        trace = TraceSchema.model_validate(read_json(path, FileSchema))
+        trace = read_trace(path)
         load, why = trace.otherData.load, trace.otherData.links or "not recorded"
         if load is None:
             why = "an earlier version of simdist did not record their load"
@@ -67,7 +39,7 @@ def summarize_trace(path: Path) -> dict[str, Any]:
         }
     except InputError as error:
         return {"missing": str(error)}
-    except (ValidationError, KeyError):
+    except KeyError:
         return {"missing": str(damaged_file_error(path, "it is not a simdist trace"))}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import join_words
 from simdist.results.io.schemas import DataPartition, DataShard
+from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.summary_tables.base import Cell, Table
 
 #: Number of labels or sources that a row names at most.
@@ -33,6 +34,8 @@ def partition_table(comparison: Comparison) -> Table:
             rows.append([methods, Cell(str(index), index), workers, size, share, _describe_groups(partition, shard)])
     header = ["method", "data shard", "workers", "size", "share of the data", "main labels or sources"]
     note = "first seed of each method" if comparison.seeds > 1 else ""
+    if has_pipeline(comparison.shown_runs):
+        note = "; ".join(filter(None, [note, "workers are numbered within a stage, and all stages see the same data"]))
     return Table("partition", "Who holds what: the data shards", header, rows, note)
 
 

@@ -9,6 +9,7 @@ from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
 from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
+from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
 from simdist.results.summary_tables.base import Cell, Table, number_text, seconds_text, size_text
 
 #: step time breakdown; hidden communication is included in the compute time
@@ -24,7 +25,8 @@ def run_table(comparison: Comparison) -> Table:
               "exposed traffic", *(f"simulated time, {place}" for place in places)]  # fmt: skip
     if target.exists:
         header += [*(f"time to {target.text}, {place}" for place in places), f"sent per worker to {target.text}"]
-    return Table("runs", "All runs", header, [_row(comparison, run) for run in comparison.runs])
+    note = BUBBLES_NOTE if has_pipeline(comparison.runs) else ""
+    return Table("runs", "All runs", header, [_row(comparison, run) for run in comparison.runs], note)
 
 
 def _row(comparison: Comparison, run: Run) -> list[Cell | str]:

@@ -40,6 +40,7 @@ class UtilizationCurve:
         over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
         own_network_seconds: step time in seconds on the run's own network, if its rates vary over time.
         extrapolated_from: the number of steps that were simulated, if that is not the whole run.
+        stages: the number of pipeline stages.
     """
 
     label: str
@@ -53,6 +54,7 @@ class UtilizationCurve:
     over: Literal["bandwidth", "speed"] = "bandwidth"
     own_network_seconds: float = math.nan
     extrapolated_from: int | None = None
+    stages: int = 1
 
     @property
     def shares(self) -> dict[float, float]:
@@ -174,8 +176,9 @@ class UtilizationTable:
             if row.limiting_settings
         ]
         if len(lines) < len(missed):
+            bubbles = "pipeline bubbles, unequal stages, " if any(row.stages > 1 for row in missed) else ""
             lines.append(
-                "never: latency, stragglers, or optimizer and compression time prevent it at any bandwidth; "
+                f"never: {bubbles}latency, stragglers, or optimizer and compression time prevent it at any bandwidth; "
                 "the last column gives the maximum"
             )
         return "\n".join([*other, *lines])

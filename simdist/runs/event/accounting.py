@@ -12,6 +12,7 @@ from simdist.communication.descriptors import CollectiveOp, SendOp, WaveOps
 from simdist.communication.event_log import StepMetrics
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.results.io.perfetto import MAX_TRACE_STEPS, PerfettoTrace
+from simdist.results.io.pipeline_events import count_trace_steps
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import DIAGNOSTIC, Event
 from simdist.timing.lockstep_clock import ExposedTimeTracker
@@ -48,6 +49,7 @@ class EventAccounting(ABC):
         self._busy = 0.0
         self._exposure = ExposedTimeTracker()
         self._traced: list[Event] = []
+        self._trace_steps = MAX_TRACE_STEPS
         self._trace_until = math.inf
 
     @abstractmethod
@@ -79,9 +81,8 @@ class EventAccounting(ABC):
         The counts cover all transfers, including those after the last step.
         """
         if trace is not None:
-            for event in sorted(self._traced, key=lambda event: event.start):
-                if event.start < self._trace_until:
-                    trace.add_event(event.op, event.members, event.start, event.end)
+            events = [event for event in self._traced if event.start < self._trace_until]
+            trace.add_events(events, self.ledger.mesh, min(self.step, self._trace_steps))
         total = self.ledger.total_bytes
         return {
             "sent_bytes_total": total,
@@ -98,7 +99,9 @@ class EventAccounting(ABC):
         ``seconds`` (simulated time) and ``busy`` (mean compute time per worker) are totals since the start of the run.
         """
         self.step = step
-        if step == MAX_TRACE_STEPS:
+        if step == 2:
+            self._trace_steps = count_trace_steps(self.ledger.mesh, self._traced, MAX_TRACE_STEPS)
+        if step == self._trace_steps:
             self._trace_until = seconds
             self.on_trace_complete(seconds)
         elapsed, computed = seconds - self._seconds, busy - self._busy

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -23,6 +22,7 @@ from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import Event
+from simdist.timing.periods import find_period
 
 #: Size of the simulated part of a long run, in worker steps plus communication requests. A bandwidth search simulates
 #: it about 80 times.
@@ -55,11 +55,11 @@ class EventStepTimes:
 
     def _choose_window(self) -> tuple[int, int]:
         steps, later = self._steps, self._issued[1:]  # the first step may set up state
-        period = _find_period(list(map(tuple, later)))
+        period = find_period(list(map(tuple, later)))
         if 2 * period > len(later):  # The peers may be random while the amounts repeat.
             amounts = list(map(_count_amounts, self._waves))
             totals = [Counter(amounts[wave] for waves in step for wave in waves) for step in later]
-            period = _find_period([frozenset(total.items()) for total in totals])
+            period = find_period([frozenset(total.items()) for total in totals])
         if not 0 < 2 * period <= len(later):
             return 0, steps
         requests = [sum(isinstance(op, CollectiveOp | SendOp | ReceiveOp) for op in wave) for wave in self._waves]
@@ -145,18 +145,3 @@ def _count_amounts(wave: WaveOps) -> tuple[float, int]:
     """Return the FLOPs and payload bytes of a wave."""
     flops = sum(op.flops for op in wave if isinstance(op, ComputeOp))
     return flops, sum(op.payload_bytes for op in wave if isinstance(op, CollectiveOp | SendOp))
-
-
-def _find_period(items: Sequence[Hashable]) -> int:
-    """Return the smallest p with ``items[i] == items[i + p]`` for all i, by the Knuth-Morris-Pratt prefix function.
-
-    >>> _find_period("abaabaab"), _find_period("aaab"), _find_period("")
-    (3, 4, 0)
-    """
-    borders = [0] * len(items)
-    for end in range(1, len(items)):
-        length = borders[end - 1]
-        while length and items[end] != items[length]:
-            length = borders[length - 1]
-        borders[end] = length + (items[end] == items[length])
-    return len(items) - borders[-1] if items else 0

@@ -98,7 +98,8 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
             workloads.add(workload)
             if lacks_costs(program):
                 without_costs.append(run.label)
-            rows.append(replace(curve, label=run.label, samples=read_mean_batch_size(run) or samples))
+            samples = read_mean_batch_size(run) or samples
+            rows.append(replace(curve, label=run.label, samples=samples, stages=scenario.mesh.stages))
     if changes and not rows and left_out:
         label, reason = next(iter(left_out.items()))
         raise InputError(f"{label}: {reason}")

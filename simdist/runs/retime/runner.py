@@ -16,6 +16,7 @@ from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder
 from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock_folder, unwritable_error
 from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import Summary, read_json
+from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
@@ -158,6 +159,8 @@ def retime_run(
     notes += [line for point in points for line in find_missing_units(point.scenario.network)]
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
+    if saved.mesh.stages > 1 and explained:
+        notes.append(BUBBLES_NOTE)
     if recorded.missing_costs:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
     if not traced:

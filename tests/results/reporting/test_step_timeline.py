@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from simdist.results.io.perfetto import LINK_LOAD_KEY, WAIT_ROW
+from simdist.results.io.trace_reader import TraceEvent
 from simdist.results.reporting.step_timeline import (
     MAX_SPANS,
     MAX_WORKERS,
-    TraceEvent,
     build_link_graph,
     extract_timeline,
     summarize_trace,
