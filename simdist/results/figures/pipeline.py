@@ -53,7 +53,7 @@ def format_share(share: float) -> str:
     >>> format_share(0.333), format_share(0.9962), format_share(0.004), format_share(0.0)
     ('33%', '99.6%', '0.4%', '0%')
     """
-    return f"{share:.0%}" if share == 0 or 0.02 <= share <= 0.98 else f"{min(share, 0.999):.1%}"
+    return f"{share:.0%}" if share < 5e-4 or 0.02 <= share <= 0.98 else f"{min(share, 0.999):.1%}"
 
 
 @with_style

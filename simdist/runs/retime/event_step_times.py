@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -35,12 +36,13 @@ class EventStepTimes:
     Args:
         steps: the number of steps that the run completed.
         exact: whether to simulate all steps, however many there are.
+        stages: the number of pipeline stages.
 
     Attributes:
         simulated_steps: the number of steps, from the first, that are simulated.
     """
 
-    def __init__(self, log: EventLog, steps: int, exact: bool = False) -> None:
+    def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1) -> None:
         self._log = log
         self._steps = steps
         self._waves = list(map(drop_diagnostics, log.waves))
@@ -52,15 +54,33 @@ class EventStepTimes:
                     self._issued[step - 1][worker] = tuple(wave for wave in waves if self._waves[wave])
         #: The steps after ``_warm_up``, up to ``simulated_steps``, stand for the steps that are not simulated.
         self._warm_up, self.simulated_steps = (0, steps) if exact else self._choose_window()
+        #: Whether the last steps differ from those that stand for them, as when a pipeline drains.
+        self._drains = not exact and stages > 1 and self.simulated_steps == steps
+        if self._drains:
+            self._warm_up, self.simulated_steps = self._choose_steady_window(stages)
+
+    def _find_step_period(self, issued: Sequence[Sequence[tuple[int, ...]]]) -> int:
+        """Return the number of steps after which ``issued`` repeats, or 0 if it does not hold two cycles."""
+        period = find_period(list(map(tuple, issued)))
+        if 2 * period > len(issued):  # The peers may be random while the amounts repeat.
+            amounts = list(map(_count_amounts, self._waves))
+            totals = [Counter(amounts[wave] for waves in step for wave in waves) for step in issued]
+            period = find_period([frozenset(total.items()) for total in totals])
+        return period if 2 * period <= len(issued) else 0
+
+    def _choose_steady_window(self, stages: int) -> tuple[int, int]:
+        """Return a window of a pipeline whose first and last steps differ, because it fills and drains."""
+        margin = stages
+        while 4 * margin <= self._steps:
+            if period := self._find_step_period(self._issued[margin:-margin]):
+                # Bursts of micro-batches, or of delayed exchanges, recur within the steps that it takes to settle.
+                return margin, margin + period * math.ceil(margin / period)
+            margin *= 2
+        return 0, self._steps
 
     def _choose_window(self) -> tuple[int, int]:
         steps, later = self._steps, self._issued[1:]  # the first step may set up state
-        period = find_period(list(map(tuple, later)))
-        if 2 * period > len(later):  # The peers may be random while the amounts repeat.
-            amounts = list(map(_count_amounts, self._waves))
-            totals = [Counter(amounts[wave] for waves in step for wave in waves) for step in later]
-            period = find_period([frozenset(total.items()) for total in totals])
-        if not 0 < 2 * period <= len(later):
+        if not (period := self._find_step_period(later)):
             return 0, steps
         requests = [sum(isinstance(op, CollectiveOp | SendOp | ReceiveOp) for op in wave) for wave in self._waves]
         size = sum(1 + sum(requests[wave] for wave in waves) for step in later[:period] for waves in step)
@@ -87,8 +107,10 @@ class EventStepTimes:
                 useful(tuple(filter(computes.__getitem__, waves))) * slowness / model.workers
                 for waves, slowness in zip(issued, model.slowness_at_step(step), strict=True)
             )
-            for step, issued in enumerate(self._issued[: self.simulated_steps], 1)
+            for step, issued in enumerate(self._issued[: None if self._drains else self.simulated_steps], 1)
         ]
+        if self._drains:
+            return math.fsum(by_step) / max(1, self._steps)
         return self._mean(math.fsum(by_step[: self._warm_up]), math.fsum(by_step))
 
     def step_seconds(self, conditions: Conditions) -> float:

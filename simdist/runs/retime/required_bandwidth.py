@@ -131,7 +131,8 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
 
 def _analyze_event_run(scenario: Conditions, log: EventLog, steps: int, checkpointed: bool) -> UtilizationCurve:
     # On links whose rates vary over time, early steps do not represent later ones.
-    times = EventStepTimes(log, steps, exact=scenario.network.network(scenario.workers).varies)
+    exact = scenario.network.network(scenario.workers).varies
+    times = EventStepTimes(log, steps, exact, scenario.mesh.stages)
     curve = _analyze_run(scenario, times.useful_seconds(build_compute(scenario), checkpointed), times.step_seconds)
     return replace(curve, extrapolated_from=times.simulated_steps if times.simulated_steps < steps else None)
 

@@ -19,6 +19,27 @@ FORWARD = 1e-3
 MESSAGE_BYTES = 1000
 
 
+def build_conditions(stages: int, shards: int = 1, bandwidth: float = 1e18, latency: float = 0.0) -> Conditions:
+    return Conditions.model_validate(
+        {
+            "mesh": {"stages": stages, "shards": shards},
+            "network": {"bandwidth": bandwidth, "latency": latency},
+            "compute": {"device": "custom", "peak_flops": 1e9, "mfu": 1.0},
+        }
+    )
+
+
+def record_pipeline(stages: int, micro_batches: int, order: str, steps: int, shards: int = 1) -> EventLog:
+    log = EventLog(stages * shards)
+    for worker in range(stages * shards):
+        for step in range(1, steps + 1):
+            for wave in _list_waves(worker, shards, stages, micro_batches, order, step, steps):
+                log.add(worker, WorkerTurn((), wave))
+            log.add_reports(worker, [(step, {})])
+        log.add(worker, WorkerTurn((), None))
+    return log
+
+
 def write_trace(
     path: Path,
     stages: int,
@@ -30,20 +51,8 @@ def write_trace(
     latency: float = 0.0,
 ) -> Path:
     """Simulate equal stages in the order ``gpipe``, ``1f1b`` or ``unflushed``, and write the trace to ``path``."""
-    conditions = Conditions.model_validate(
-        {
-            "mesh": {"stages": stages, "shards": shards},
-            "network": {"bandwidth": bandwidth, "latency": latency},
-            "compute": {"device": "custom", "peak_flops": 1e9, "mfu": 1.0},
-        }
-    )
-    log = EventLog(conditions.workers)
-    for worker in range(conditions.workers):
-        for step in range(1, steps + 1):
-            for wave in _list_waves(worker, shards, stages, micro_batches, order, step, steps):
-                log.add(worker, WorkerTurn((), wave))
-            log.add_reports(worker, [(step, {})])
-        log.add(worker, WorkerTurn((), None))
+    conditions = build_conditions(stages, shards, bandwidth, latency)
+    log = record_pipeline(stages, micro_batches, order, steps, shards)
     clock, trace = build_timeline(conditions), PerfettoTrace(conditions.workers)
     ledger = Ledger(conditions.mesh.shape, build_step_simulator(conditions).plans)
     accounting = StepAccounting(ledger, clock, conditions.workers, lambda *_: None)

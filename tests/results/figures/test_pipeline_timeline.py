@@ -15,8 +15,10 @@ from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.io.pipeline_timeline import read_pipeline_timeline
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.summary_tables.runs import run_table
+from simdist.runs.retime.event_step_times import EventStepTimes
+from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
-from tests.results.figures.pipeline_traces import FORWARD, MESSAGE_BYTES, write_trace
+from tests.results.figures.pipeline_traces import FORWARD, MESSAGE_BYTES, build_conditions, record_pipeline, write_trace
 
 
 @pytest.fixture
@@ -57,20 +59,30 @@ def test_a_queued_message_starts_when_it_leaves(simulate):
     on_wire = 8 * MESSAGE_BYTES / bandwidth
     assert [(span.stage, span.target) for span in sent] == [(0, 1)] * 4
     assert [later.start - span.start for span, later in pairwise(sent)] == pytest.approx([on_wire] * 3)
-    assert [span.end - span.start for span in sent] == pytest.approx([on_wire + latency] * 4)
+    assert [span.end - span.start for span in sent] == pytest.approx([on_wire + 2 * latency] * 4)  # two hops
 
 
 @pytest.mark.parametrize(("stages", "count", "steps"), [(8, 1, 40), (8, 1, 16), (3, 4, 4)])
 def test_an_unflushed_pipeline_is_shown_neither_filling_nor_draining(simulate, stages, count, steps):
     timeline = simulate(stages, count, "unflushed", steps)
     assert (timeline.flushes, timeline.steady, timeline.ideal_idle_share) == (False, True, 0.0)
-    assert len(timeline.steps) >= 2 and len(timeline.steps) * count >= stages
+    assert len(timeline.steps) >= 2
+    assert len(timeline.steps) * count >= stages
     assert timeline.idle_share == pytest.approx(0.0, abs=1e-6)
 
 
 def test_a_short_unflushed_run_is_shown_whole(simulate):
     timeline = simulate(8, 1, "unflushed", steps=3)
     assert (timeline.steady, timeline.steps, timeline.start) == (False, range(1, 4), 0.0)
+
+
+@pytest.mark.parametrize("latency", [0.0, 0.05])
+def test_the_steady_state_stands_for_a_long_unflushed_run(latency):
+    log, conditions = record_pipeline(4, 1, "unflushed", 60), build_conditions(4, latency=latency)
+    exact, sampled = (EventStepTimes(log, 60, exact, stages=4) for exact in (True, False))
+    assert sampled.simulated_steps == 8
+    assert sampled.step_seconds(conditions) == pytest.approx(exact.step_seconds(conditions), rel=0.01)
+    assert sampled.useful_seconds(build_compute(conditions), False) == pytest.approx(3 * FORWARD)
 
 
 def test_every_stage_is_traced_when_the_workers_are_too_many(tmp_path):
@@ -109,10 +121,13 @@ def test_a_trace_without_a_pipeline_step_is_rejected(tmp_path, content):
 
 def test_runs_without_a_pipeline_or_a_trace_omit_the_figure(write_run):
     [plain] = draw_pipeline_timelines(compare([write_run("plain")]))
-    assert plain.figure is None and not plain.applicable
+    assert plain.figure is None
+    assert not plain.applicable
     comparison = compare([write_run("staged", settings={"mesh.stages": 3})])
     [untraced] = draw_pipeline_timelines(comparison)
-    assert untraced.figure is None and untraced.applicable and "trace.json" in untraced.reason
+    assert untraced.figure is None
+    assert untraced.applicable
+    assert "trace.json" in untraced.reason
     assert describe_experiment(comparison)["Mesh"].startswith("2 replicas × 3 stages × 4 shards")
     assert "bubbles" in run_table(comparison).note
 
@@ -121,7 +136,9 @@ def test_runs_without_a_pipeline_or_a_trace_omit_the_figure(write_run):
 def test_the_timelines_of_a_run_and_its_retimings_agree_with_their_step_times(tmp_path):
     workload = {"name": "decoder", "width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1}
     settings = {"steps": 3, "workload": workload | {"vocabulary": 257}, "accumulate": 3, "mesh": {"stages": 2}}
-    result = simdist.run(Scenario.from_dict(settings), tmp_path / "run", progress=False)
+    result = simdist.run(
+        Scenario.from_dict(settings | {"optimizer": {"name": "sgd", "lr": 0.1}}), tmp_path / "run", progress=False
+    )
     simdist.retime(tmp_path / "run", {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]})
     comparison = compare([tmp_path / "run"])
     [run] = comparison.runs
@@ -134,7 +151,8 @@ def test_the_timelines_of_a_run_and_its_retimings_agree_with_their_step_times(tm
         assert timeline.idle_share == pytest.approx(idle / (busy + idle))
     drawn = [*draw_pipeline_timelines(comparison)]
     assert [one.name for one in drawn] == ["pipeline_timeline", "pipeline_timeline_2"]
-    assert "1 Mbit/s" in drawn[1].title and "= 25%" in drawn[1].caption
+    assert "1 Mbit/s" in drawn[1].title
+    assert "= 25%" in drawn[1].caption
     axes = result.plot.pipeline_timeline()
     assert "ideal: 25%" in axes.get_title(loc="left")
     pytest.importorskip("matplotlib.pyplot").close(axes.figure)
