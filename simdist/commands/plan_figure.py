@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
@@ -14,22 +17,41 @@ if TYPE_CHECKING:
 
 
 def memory_figure(planned: RunEstimate) -> Figure:
-    """Plot one worker's memory use over the first step."""
-    memory, seconds = planned.memory, planned.times[0].simulated_seconds
+    """Plot one worker's memory use over the first step.
+
+    The estimate for a pipeline stage covers representative passes without times, so these are drawn in order.
+    """
+    memory = planned.memory
     held = {"held parameters": 0.0, "optimizer state": 0.0}
     for kind, size in memory.held.items():
         held["held parameters" if kind in ("parameters", "buffers") else "optimizer state"] += size
-    timeline: list[MemoryInterval] = []
+    moments = memory.moments[memory.chosen]
+    phases, spans = _space_phases(planned) if planned.scenario.mesh.stages > 1 else ([], list(_list_times(planned)))
+    timeline = [
+        MemoryInterval(*span, {**held, **{PEAK_COMPONENT_LABELS[kind]: size for kind, size in moment.parts.items()}})
+        for moment, span in zip(moments, spans, strict=True)
+    ]
+    return plot_memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device, phases)
+
+
+def _list_times(planned: RunEstimate) -> Iterator[tuple[float, float]]:
+    """Yield the simulated start and end of each memory snapshot."""
     passes, end = iter(planned.passes), 0.0
-    for moment in memory.moments[memory.chosen]:
+    for moment in planned.memory.moments[planned.memory.chosen]:
         begin = end
         if moment.what in PASSES:
             begin, end = next(passes)
         elif moment.what == OPTIMIZER:
-            end = seconds
-        timeline.append(
-            MemoryInterval(
-                begin, end, {**held, **{PEAK_COMPONENT_LABELS[kind]: size for kind, size in moment.parts.items()}}
-            )
-        )
-    return plot_memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device)
+            end = planned.times[0].simulated_seconds
+        yield begin, end
+
+
+def _space_phases(planned: RunEstimate) -> tuple[list[str], list[tuple[float, float]]]:
+    """Return the pass or update that each memory snapshot belongs to, and spans that give each of these one width."""
+    keys: list[tuple[str, int]] = []
+    for moment in planned.memory.moments[planned.memory.chosen]:
+        starts = moment.what in (*PASSES, OPTIMIZER) or not keys
+        keys.append((moment.what, moment.micro if moment.what in PASSES else 0) if starts else keys[-1])
+    sizes = Counter(keys)
+    edges = accumulate((1 / sizes[key] for key in keys), initial=0.0)
+    return [name for name, _ in keys], list(pairwise(edges))

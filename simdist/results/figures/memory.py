@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from simdist.results.figures.style import BAR_STYLES, GRAY, new_figure, with_style
@@ -25,7 +28,9 @@ class MemoryInterval(NamedTuple):
 
 
 @with_style
-def plot_memory_over_step(course: Sequence[MemoryInterval], reserved: float, device: float | None, name: str) -> Figure:
+def plot_memory_over_step(
+    course: Sequence[MemoryInterval], reserved: float, device: float | None, name: str, phases: Sequence[str] = ()
+) -> Figure:
     """Draw memory use over one step as a stacked area chart by category.
 
     Args:
@@ -33,6 +38,7 @@ def plot_memory_over_step(course: Sequence[MemoryInterval], reserved: float, dev
         reserved: bytes reserved by the allocator.
         device: the device's capacity in bytes; None if unknown.
         name: the device's name.
+        phases: if the intervals are in order but not to scale, the name of the phase of each, which labels the axis.
     """
     seconds = [time for interval in course for time in (interval.begin, interval.end)]
     # assign styles before dropping empty categories, so that they match across figures
@@ -67,9 +73,24 @@ def plot_memory_over_step(course: Sequence[MemoryInterval], reserved: float, dev
     top = max(peak_bytes, *(size for size, _, _ in lines.values())) / 1e9
     axes.set(xlim=(0, seconds[-1]), ylim=(0, 1.12 * top))
     axes.set_xlabel("Simulated time within the step (seconds)")
+    if phases:
+        _label_phases(axes, course, phases)
     axes.set_ylabel("Memory of one worker (GB)")
     figure.legend(areas[::-1], kinds[::-1], loc="outside upper center", ncols=3, handlelength=2.0, columnspacing=1.2)
     return figure
+
+
+def _label_phases(axes: Axes, course: Sequence[MemoryInterval], phases: Sequence[str]) -> None:
+    spans = [
+        (name, [interval for _, interval in some])
+        for name, some in groupby(zip(phases, course, strict=True), itemgetter(0))
+    ]
+    axes.set_xticks([(some[0].begin + some[-1].end) / 2 for _, some in spans], [name for name, _ in spans])
+    axes.set_xticks([some[0].begin for _, some in spans], minor=True)
+    axes.tick_params(axis="x", which="major", length=0, pad=6)
+    axes.tick_params(axis="x", which="minor", length=8)
+    axes.grid(False, axis="x")
+    axes.set_xlabel("Stage with the most memory, while the pipeline is full (not to scale)")
 
 
 def _size(size: float) -> str:

@@ -6,8 +6,10 @@ import json
 from itertools import pairwise
 
 import pytest
+from matplotlib import pyplot
 
 import simdist
+from simdist.commands.plan_figure import memory_figure
 from simdist.errors import InputError
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.pipeline import plot_pipeline_timeline
@@ -15,6 +17,7 @@ from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.io.pipeline_timeline import read_pipeline_timeline
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.summary_tables.runs import run_table
+from simdist.runs.estimate.core import plan
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
@@ -28,6 +31,12 @@ def simulate(tmp_path):
         return read_pipeline_timeline(path, steps)
 
     return read
+
+
+def build_scenario():
+    sizes = {"width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1, "vocabulary": 257}
+    settings = {"steps": 3, "accumulate": 3, "mesh": {"stages": 2}, "optimizer": {"name": "sgd", "lr": 0.1}}
+    return Scenario.from_dict({**settings, "workload": {"name": "decoder", **sizes}})
 
 
 def list_passes(timeline, stage):
@@ -134,11 +143,7 @@ def test_runs_without_a_pipeline_or_a_trace_omit_the_figure(write_run):
 
 @pytest.mark.slow
 def test_the_timelines_of_a_run_and_its_retimings_agree_with_their_step_times(tmp_path):
-    workload = {"name": "decoder", "width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1}
-    settings = {"steps": 3, "workload": workload | {"vocabulary": 257}, "accumulate": 3, "mesh": {"stages": 2}}
-    result = simdist.run(
-        Scenario.from_dict(settings | {"optimizer": {"name": "sgd", "lr": 0.1}}), tmp_path / "run", progress=False
-    )
+    result = simdist.run(build_scenario(), tmp_path / "run", progress=False)
     simdist.retime(tmp_path / "run", {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]})
     comparison = compare([tmp_path / "run"])
     [run] = comparison.runs
@@ -155,4 +160,11 @@ def test_the_timelines_of_a_run_and_its_retimings_agree_with_their_step_times(tm
     assert "= 25%" in drawn[1].caption
     axes = result.plot.pipeline_timeline()
     assert "ideal: 25%" in axes.get_title(loc="left")
-    pytest.importorskip("matplotlib.pyplot").close(axes.figure)
+    pyplot.close(axes.figure)
+
+
+@pytest.mark.slow
+def test_the_memory_figure_of_a_pipeline_plan_shows_passes_instead_of_times():
+    [axes] = memory_figure(plan(build_scenario())).axes
+    names = [label.get_text() for label in axes.get_xticklabels()]
+    assert names == ["forward", "backward", "forward", "backward", "optimizer"]
