@@ -48,10 +48,9 @@ def _list_times(planned: RunEstimate) -> Iterator[tuple[float, float]]:
 
 def _space_phases(planned: RunEstimate) -> tuple[list[str], list[tuple[float, float]]]:
     """Return the pass or update that each memory snapshot belongs to, and spans that give each of these one width."""
-    keys: list[tuple[str, int]] = []
-    for moment in planned.memory.moments[planned.memory.chosen]:
-        starts = moment.what in (*PASSES, OPTIMIZER) or not keys
-        keys.append((moment.what, moment.micro if moment.what in PASSES else 0) if starts else keys[-1])
-    sizes = Counter(keys)
-    edges = accumulate((1 / sizes[key] for key in keys), initial=0.0)
-    return [name for name, _ in keys], list(pairwise(edges))
+    moments = planned.memory.moments[planned.memory.chosen]
+    timed = (*PASSES, OPTIMIZER)  # other snapshots are instants within the preceding phase
+    sizes = Counter((moment.what, moment.micro) for moment in moments)
+    widths = (1 / sizes[moment.what, moment.micro] if moment.what in timed else 0.0 for moment in moments)
+    names = accumulate((moment.what for moment in moments), lambda before, name: name if name in timed else before)
+    return list(names), list(pairwise(accumulate(widths, initial=0.0)))

@@ -124,7 +124,7 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     Console(markup=False, emoji=False).print(table)
 
 
-def _split(summary: Mapping[str, Any], stages: int) -> str:
+def _split(summary: Mapping[str, Any], stages: int = 1) -> str:
     """Describe how the simulated time of an average step splits into compute and communication."""
     busy, exposed, hidden = (summary[f"{kind}_seconds_per_step"] for kind in ("compute", "exposed_comm", "hidden_comm"))
     if busy is None or exposed is None:

@@ -29,3 +29,8 @@ def test_a_long_name_leaves_room_for_what_is_waited_for(
         pass
     (line,) = capsys.readouterr().err.splitlines()
     assert "0/60 starting Ray" in line
+
+
+def test_the_idle_time_of_a_pipeline_is_not_all_called_communication() -> None:
+    kinds = {"compute": 3e-3, "exposed_comm": 1e-3, "hidden_comm": 0.0}
+    assert "idle 1ms (25.0%: bubbles" in _split({f"{kind}_seconds_per_step": x for kind, x in kinds.items()}, stages=2)

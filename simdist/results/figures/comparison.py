@@ -51,7 +51,8 @@ def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> li
         used: the methods' compute utilization by bandwidth, if computed.
     """
     *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
-    return [*draw_pipeline_timelines(comparison), *compared, _utilization(comparison, used), nu, drift]
+    timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
+    return [*timelines, *compared, _utilization(comparison, used), nu, drift]
 
 
 def _describe_curves(comparison: Comparison) -> str:
