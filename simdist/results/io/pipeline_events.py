@@ -26,8 +26,9 @@ def number_micro_batches(events: Iterable[Event]) -> dict[OpPosition, int]:
     for event in events:
         if isinstance(op := event.op, ComputeOp) and op.purpose in PASSES and op.work == "training":
             sequences[event.places[0].worker, op.purpose].append((event.places[0], op.tensor, op.what))
-    numbers = {}
-    for sequence in map(sorted, sequences.values()):
+    numbers: dict[OpPosition, int] = {}
+    for sequence in sequences.values():
+        sequence.sort()
         period = find_period([item[1:] for item in sequence])
         numbers |= {item[0]: index // period + 1 for index, item in enumerate(sequence)}
     return numbers
