@@ -53,6 +53,7 @@ nav:
       - docs/how_to/fine_tuning.md
       - docs/torch_optimizers.md
       - docs/schedules.md
+      - docs/pipelines.md
       - docs/studies.md
       - docs/reports.md
       - docs/plan.md

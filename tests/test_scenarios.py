@@ -47,6 +47,7 @@ SMALLER: dict[str, list[str]] = {
     "fine_tuning": ["workload.context=16", "workload.batch=1"],
     # one worker alone would send nothing
     "orth_dion_verdict": [*SMALL_GPT, "mesh.shards=2"],
+    "pipeline_over_wan": [*SMALL_GPT, "workload.depth=4"],
     "quickstart": [*SMALL_GPT, "optimizer.rank=4"],
     "slow_worker": SMALL_GPT,
 }

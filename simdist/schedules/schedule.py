@@ -44,8 +44,6 @@ class Schedule(Settings, ABC):
     timeless: ClassVar[bool] = True
     #: If not timeless: whether straggler models count the steps in which a worker trains, not each computation.
     straggles_by_step: ClassVar[bool] = False
-    #: Whether the program calls ``worker.begin``, which requires a timeless schedule.
-    nonblocking: ClassVar[bool] = False
     #: False if the program keeps state outside its state value. It then gets no checkpoints and restarts from step 1.
     resumable: ClassVar[bool] = True
     #: Deprecated: sets the three flags above at once.

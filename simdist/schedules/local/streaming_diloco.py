@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from pydantic import model_validator
 
@@ -56,7 +56,6 @@ class StreamingDiLoCo(DiLoCo):
     delay: NonNegativeInt = 1
     alpha: Fraction = 0.5
 
-    nonblocking: ClassVar[bool] = True
 
     @model_validator(mode="after")
     def _check_delay(self) -> StreamingDiLoCo:

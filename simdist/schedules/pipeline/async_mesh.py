@@ -50,7 +50,6 @@ class AsyncMesh(AsyncSchedule):
     final_rate: Fraction = 0.01
 
     differs: ClassVar[bool] = True
-    nonblocking: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
 
     @property
