@@ -35,7 +35,7 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 class BlockGroup:
     """A process group, split into the ranks that this process hosts and those that each other process hosts."""
 
-    def __init__(self, members: range, local: range, blocks: Sequence[range], me: int) -> None:
+    def __init__(self, members: Sequence[int], local: range, blocks: Sequence[range], me: int) -> None:
         self.size = len(members)
         self.local = ranks_in_block(members, local)
         #: Group ranks hosted by each other block that has any, in block order.
@@ -44,7 +44,7 @@ class BlockGroup:
         }
 
 
-def ranks_in_block(members: range, block: range) -> range:
+def ranks_in_block(members: Sequence[int], block: range) -> range:
     """Return the group ranks of those ``members`` (worker indices) that lie in the worker range ``block``.
 
     >>> ranks_in_block(range(1, 8, 4), range(4, 8))

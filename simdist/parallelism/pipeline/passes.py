@@ -135,9 +135,10 @@ class StagePasses:
             output_grads = () if stage.is_last else await link.receive(worker, "activation_grads", micro)
             await self._record_backward(worker, local if self._regathers else {})
             params = saved["params"] or own | options.borrowed
-            result = options.graphs.pop(number, None) or self._compute(
-                params, saved["buffers"], tuple(saved["inputs"]), micro, like
-            )
+            if number in options.graphs:
+                result = options.graphs.pop(number)
+            else:
+                result = self._compute(params, saved["buffers"], tuple(saved["inputs"]), micro, like)
             if stage.is_last and not like.is_meta:
                 loss = loss + (result.outputs[0] / count).to(loss.dtype)
                 output_grads = (torch.ones_like(result.outputs[0]) / count,)

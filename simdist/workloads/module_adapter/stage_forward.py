@@ -61,7 +61,7 @@ class UnitStandIns:
         return tree_unflatten(leaves, structure)
 
 
-def _describe_argument(x: Any) -> Hashable:
+def _describe_argument(x: Any) -> object:
     return (x.shape, x.dtype) if isinstance(x, Tensor) else x if isinstance(x, PLAIN_TYPES) else type(x)
 
 

@@ -137,7 +137,7 @@ class _StageProbe(ValueTracker):
         self._created: dict[ValueKey, tuple[int, tuple[int, ...], bool]] = {}
         self._last_reader: dict[ValueKey, int] = {}
         self._arguments: list[list[ValueKey | None]] = []
-        self._creators: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        self._creators: Any = WeakIdKeyDictionary()
 
     def cross(self, arguments: Sequence[Tensor]) -> None:
         self._arguments.append([self.keys.get(x) for x in arguments])

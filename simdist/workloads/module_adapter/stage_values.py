@@ -87,7 +87,7 @@ class ValueTracker(TorchFunctionMode, ABC):
         super().__init__()
         self.points, self.sources = points, {id(x): x for x in sources}
         self.stage, self.tracking = 0, True
-        self.keys: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        self.keys: Any = WeakIdKeyDictionary()
         self.running: str | None = None
         self._call = ("", 0)
         self._counts: Counter[Hashable] = Counter()
@@ -195,7 +195,7 @@ def intercept_units(points: SplitPoints, caller: UnitCaller | None = None) -> It
 
         def call(*args: Any, **kwargs: Any) -> Any:
             with seed_global_rngs(f"unit/{seed}"):
-                return type(unit)._call_impl(unit, *args, **kwargs)  # type: ignore[no-untyped-call]
+                return type(unit)._call_impl(unit, *args, **kwargs)
 
         return call(*args, **kwargs) if caller is None else caller(name, call, args, kwargs)
 
