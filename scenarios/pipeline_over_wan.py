@@ -23,7 +23,7 @@ def scenario() -> Scenario:
         workload=ByteGPT(width=48, depth=4, heads=2, context=48, batch=4, corpus="torch"),
         mesh=MeshSettings(replicas=2, stages=4),
         accumulate=4,
-        optimizer=AdamW(lr=1e-2),
+        optimizer=AdamW(lr=2e-2),
         lr_schedule=LearningRate(warmup=12, shape="cosine", final=0.1),
         schedule=Pipeline(order="1f1b"),
         network=Star(bandwidth="100Mbit/s", latency="200us"),
@@ -37,7 +37,7 @@ def sweep() -> Sweep:
     methods = {
         "1F1B": {},
         "1F1B, int8 activations": {"wire.activations": "int8", "wire.activation_grads": "int8"},
-        "subspace, rank 12 of 48": {"schedule": Subspace(rank=12)},
+        "subspace, rank 12 of 48": {"schedule": Subspace(rank=12), "optimizer.lr": 1e-2},
         # The paper's b1 = 0.99 and delay of 10 suit runs of many thousand steps.
         "AsyncMesh": {"schedule": AsyncMesh(delay=2), "optimizer": NAdam(lr=1e-2, betas=(0.9, 0.999))},
     }
