@@ -13,6 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsed
 from rich.progress import Progress as Bar
 from rich.table import Column, Table
 
+from simdist.results.io.step_columns import DETECTION_COLUMNS
 from simdist.units import format_size, format_time
 
 
@@ -110,6 +111,8 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     table.add_row("steps", str(summary["steps"]))
     table.add_row("train loss", loss("final_train_loss"))
     table.add_row("validation loss", loss("final_val_loss"))
+    if scores := [f"{name.split('_')[1]} {summary[name]:.1%}" for name in DETECTION_COLUMNS if name in summary]:
+        table.add_row("attack detection", ", ".join(scores))
     table.add_row("simulated time", format_time(summary["simulated_seconds"]))
     table.add_row("per step", _split(summary, stages) + ("; compression time excluded" if free else ""))
     table.add_row("wall time", format_time(summary["wall_seconds"]))

@@ -13,7 +13,7 @@ from simdist.errors import Diverged, format_command
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, mean_times, params_sha256
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+from simdist.results.io.step_columns import DETECTION_COLUMNS, STEP_TIME_COLUMNS
 from simdist.runs.callbacks import NO_CALLBACKS
 from simdist.runs.observers import RunObserver
 from simdist.runs.timing_builders import build_link_traffic
@@ -174,6 +174,7 @@ class Session:
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             "loss_unit": self.scenario.workload.loss_unit,
+            **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             "simulated_seconds": rows[-1]["simulated_seconds"] if rows else 0.0,
             **mean_times({name: [row[name] for row in rows] for name in STEP_TIME_COLUMNS}),
             "wall_seconds": self.wall_seconds,

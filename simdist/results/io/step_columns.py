@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
 
 
 class StepColumn(NamedTuple):
@@ -34,6 +35,11 @@ COLUMNS = {
     "grad_norm": StepColumn("train/grad_norm"),
     # examples in the step over all workers if the schedule varies their number; else null
     "batch_size": StepColumn("train/batch_size"),
+    # if the schedule bans workers: the share of attackers among the workers banned so far, the share of attackers
+    # banned so far, and their harmonic mean; null where undefined
+    "detection_precision": StepColumn("detection/precision"),
+    "detection_recall": StepColumn("detection/recall"),
+    "detection_f1": StepColumn("detection/f1"),
     "simulated_seconds": StepColumn("time/simulated_seconds", "every row"),
     "compute_seconds": StepColumn("time/compute_seconds", "every row"),
     "exposed_comm_seconds": StepColumn("time/exposed_comm_seconds", "every row"),
@@ -46,3 +52,17 @@ COLUMNS = {
 STEP_TIME_COLUMNS = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
 #: the columns that clocks provide under the same names and that a retiming replaces
 TIME_COLUMNS = ("simulated_seconds", *STEP_TIME_COLUMNS)
+#: the columns whose last values, where defined, are copied to ``summary.json``
+DETECTION_COLUMNS = ("detection_precision", "detection_recall", "detection_f1")
+
+
+def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return the columns that are computed from a step's other metrics, because they are not means over workers.
+
+    >>> derive_columns({"detection_precision": 1.0, "detection_recall": 0.25}), derive_columns({})
+    ({'detection_f1': 0.4}, {})
+    """
+    precision, recall = metrics.get("detection_precision"), metrics.get("detection_recall")
+    if recall is None:
+        return {}
+    return {"detection_f1": 2 * precision * recall / (precision + recall) if precision and recall else 0.0}

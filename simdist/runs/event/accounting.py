@@ -13,6 +13,7 @@ from simdist.communication.event_log import StepMetrics
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.results.io.perfetto import MAX_TRACE_STEPS, PerfettoTrace
 from simdist.results.io.pipeline_events import count_trace_steps
+from simdist.results.io.step_columns import derive_columns
 from simdist.timing.event.clock import EventClock
 from simdist.timing.event.types import DIAGNOSTIC, Event
 from simdist.timing.lockstep_clock import ExposedTimeTracker
@@ -111,7 +112,7 @@ class EventAccounting(ABC):
             "compute_seconds": computed,
             "exposed_comm_seconds": self._exposure.add_step(elapsed, computed),
         }
-        self.add_row(sent, {"step": step, **report, **times})
+        self.add_row(sent, {"step": step, **report, **derive_columns(report), **times})
 
 
 class ArrivalAccounting(EventAccounting):
