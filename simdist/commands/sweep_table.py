@@ -10,6 +10,7 @@ from rich.console import Console
 from simdist.errors import InputError
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.io.run_reader import read_run
+from simdist.results.io.step_columns import DETECTION_COLUMNS
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.runs.sweep.naming import LABEL, label_differences, shorten_keys
 from simdist.runs.sweep.runner import PointOutcome
@@ -22,6 +23,7 @@ def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose
     titles = {**shorten_keys(keys), LABEL: "method"}
     columns = {titles[key]: label_differences([outcome.point.changes[key] for outcome in outcomes]) for key in keys}
     show_status = verbose or any(outcome.status == "failed" for outcome in outcomes)
+    detection = [name for name in DETECTION_COLUMNS if any(name in outcome.summary for outcome in outcomes)]
     rows = []
     for index, outcome in enumerate(outcomes):
         summary = outcome.summary
@@ -33,6 +35,8 @@ def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose
             "val loss": _format(summary.get("final_val_loss"), "{:.4f}".format),
             "simulated": _format(summary.get("simulated_seconds"), format_time),
         }
+        for name in detection:
+            results[name.removeprefix("detection_")] = _format(summary.get(name), "{:.0%}".format)
         if verbose:
             results["wall"] = _format(summary.get("wall_seconds"), format_time)
             results["sent in all steps"] = _format(sent, _format_bytes)
