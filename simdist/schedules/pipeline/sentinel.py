@@ -1,0 +1,155 @@
+"""SENTINEL (Dolatabadi et al., arXiv 2603.03592): integrity checks on the messages between pipeline stages."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from torch import Tensor
+
+from simdist.parallelism.job import Job
+from simdist.parallelism.pipeline.passes import PipelineStep
+from simdist.parallelism.pipeline.stage_task import StageTask
+from simdist.parallelism.replica import WorkerState
+from simdist.program import Worker
+from simdist.program.program import Program, Report
+from simdist.program.state_serialization import DynamicState, iter_tensors
+from simdist.schedules.every_step import EveryStepProgram
+from simdist.schedules.pipeline.boundary_attacks import BoundaryAttack
+from simdist.schedules.pipeline.sentinel_link import LinkState, SentinelLink, list_incoming
+from simdist.schedules.pipeline.sentinel_verifier import Verdict, VerifierState, init_verifier
+from simdist.schedules.pipeline.synchronous import PipelineSchedule
+from simdist.schedules.schedule import schedules
+from simdist.settings import Fraction, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
+
+
+class SentinelState(NamedTuple):
+    """A worker's training state, and that of its link to the neighboring stages."""
+
+    trained: WorkerState
+    link: LinkState
+
+
+@schedules.register("sentinel")
+class Sentinel(PipelineSchedule):
+    """SENTINEL: a pipeline that compares each message between stages with an EMA, and bans workers that deviate.
+
+    A trusted verifier at the receiver flags a message if one of four distances to the EMA leaves
+    ``[Q1 - kappa * IQR, Q3 + kappa * IQR]`` of the recent distances, and substitutes the EMA. Routes are fixed, so a
+    banned worker is replaced by an honest one from the next step on, at no cost. The rules for kappa and for strikes
+    are our choice.
+
+    Attributes:
+        attack: The workers that corrupt their messages, and how. Null if all are honest.
+        verify: Whether messages are checked. False gives the unprotected baseline, with the traffic of ``pipeline``.
+        warmup: Steps in which verifiers accept every message and only learn.
+        activation_beta: Decay per step of the EMA of activations.
+        gradient_beta: Decay per step of the EMA of activation gradients.
+        window: Number of recent steps whose accepted messages give the quartiles. Keep it well below ``warmup``,
+            because the fast drift of the first steps makes the thresholds wide.
+        kappa: Smallest distance of the thresholds from the quartiles, in interquartile ranges.
+        false_positive_rate: kappa is raised until at most this fraction of the window's messages would be flagged. 1
+            keeps it fixed.
+        strikes: Number of strikes at which a worker is banned. Each flagged message is one strike.
+        forgiveness: Strikes that each accepted message removes.
+        skip_downstream: Whether later verifiers, forward and backward, substitute their EMA for a flagged micro-batch
+            without judging it, so that honest workers are not blamed for their input.
+    """
+
+    name: str = "sentinel"
+    attack: BoundaryAttack | None = None
+    verify: bool = True
+    warmup: NonNegativeInt = 1000
+    activation_beta: Fraction = 0.9
+    gradient_beta: Fraction = 0.8
+    window: PositiveInt = 20
+    kappa: PositiveFloat = 4.0
+    false_positive_rate: Fraction = 0.01
+    strikes: PositiveInt = 5
+    forgiveness: NonNegativeFloat = 0.1
+    skip_downstream: bool = True
+
+    @property
+    def attack_start(self) -> int:
+        """The first step in which attackers corrupt their messages."""
+        return (self.attack.start if self.attack else None) or self.warmup + 1
+
+    def select_attackers(self, job: Job) -> dict[int, list[int]]:
+        """Return the attackers' indices within their stage, by stage."""
+        stages = job.stages if job.stage is None else job.stage.split.stages
+        return self.attack.select_attackers(len(stages) or 1, job.mesh.workers, job.seed) if self.attack else {}
+
+    def review(self, job: Job) -> list[str]:
+        attackers, workers, notes = max(map(len, self.select_attackers(job).values()), default=0), job.mesh.workers, []
+        if not job.stages and job.stage is None:
+            return [f"mesh.stages: 1 leaves {self.name} no messages between stages to check"]
+        if self.verify and self.warmup >= job.steps:
+            notes.append(f"schedule.warmup: {self.warmup} covers all {job.steps} steps, so no message is judged")
+        if attackers and self.attack_start > job.steps:
+            notes.append(f"schedule.attack.start: the attack begins at step {self.attack_start}, after the run ends")
+        if self.verify and attackers and self.attack_start <= self.warmup:
+            notes.append(
+                f"schedule.attack.start: step {self.attack_start} is within the warm-up, in which verifiers learn to "
+                "accept the attack"
+            )
+        if self.verify and 2 * attackers >= workers:
+            notes.append(
+                f"schedule.attack: {attackers} of a stage's {workers} workers attack; SENTINEL assumes a minority"
+            )
+        return notes
+
+    def program(self, job: Job) -> Program:
+        attackers = self.select_attackers(job)
+        if job.stage is None:
+            return EveryStepProgram(job)
+        return SentinelProgram(job, job.stage, self, attackers.get(job.stage.index, []))
+
+
+class SentinelProgram(Program):
+    """The program of one stage, whose workers with an index in ``attackers`` attack until they are banned."""
+
+    def __init__(self, job: Job, stage: StageTask, settings: Sentinel, attackers: list[int]) -> None:
+        self.job, self.stage, self.settings, self.attackers = job, stage, settings, attackers
+        self._plain = EveryStepProgram(job)
+
+    async def start(self, worker: Worker) -> SentinelState:
+        trained = await self._plain.start(worker)
+        messages, like = self.settings.window * worker.count * self.job.accumulate, next(iter_tensors(trained))
+        verifiers: dict[str, VerifierState] = {
+            direction: init_verifier(shapes, messages, like)
+            for direction, shapes in list_incoming(self.stage).items()
+            if self.settings.verify
+        }
+        return SentinelState(trained, LinkState(verifiers, False, DynamicState()))
+
+    async def step(self, worker: Worker, state: SentinelState, step: int) -> tuple[SentinelState, Report]:
+        attacks, replica = worker.index in self.attackers, self._plain.replica
+        link = SentinelLink(self.settings, self.stage, state.link, step, attacks)
+        trained, report = await replica.train(worker, state.trained, step, pipeline=PipelineStep(link=link))
+        state = SentinelState(trained, await link.finish_step(worker))
+        if self.job.evaluates(step):
+            report["val_loss"] = await replica.validate(worker, trained)
+        if self.settings.verify:
+            report |= _report_detection(link, attacks and step >= self.settings.attack_start, state.link.banned)
+        return state, report
+
+    async def parameters(self, worker: Worker, state: SentinelState) -> dict[str, Tensor]:
+        return await self._plain.parameters(worker, state.trained)
+
+    def held(self, worker: Worker, state: SentinelState) -> dict[str, float]:
+        verifiers = float(sum(map(worker.ops.own_bytes, iter_tensors(state.link.verifiers))))
+        return self._plain.held(worker, state.trained) | {"verifiers": verifiers}
+
+
+def _report_detection(link: SentinelLink, has_attacked: bool, banned: bool) -> Report:
+    """Return one worker's part of the detection metrics.
+
+    A column is the mean over the workers that report a value, so these ratios need no collective across stages, which
+    would change the timing.
+    """
+    verdicts = [verdict for verifier in link.verifiers.values() for verdict in verifier.verdicts]
+    return {
+        "detection_precision": float(has_attacked) if banned else None,
+        "detection_recall": float(banned) if has_attacked else None,
+        "false_ban_rate": None if has_attacked else float(banned),
+        "flagged_messages_per_worker": float(verdicts.count(Verdict.FLAGGED)),
+    }
