@@ -85,6 +85,12 @@ CASES = {
     "async_server": Case({}, (7 + 2) * 2 * MODEL, shards=1),
     # Three replicas push three times and pull twice; the fourth hosts the server.
     "async_local_sgd": Case(EVERY, 3 * (3 + 2) * MODEL),
+    # Per step and direction, four workers send three flags and a notice, gather 3 x 5 floats each, and sum one float.
+    "sentinel": Case(
+        {"warmup": 3, "strikes": 2, "attack": {"kind": "mixed", "direction": "both", "stages": [0, 1]}},
+        BOUNDARY + 7 * all_reduce(MODEL, 2) + 7 * 2 * (4 * (3 + 1) + 4 * 3 * 60 + all_reduce(4)),
+        changes=STAGED,
+    ),
     "pipeline": Case({"order": "gpipe"}, BOUNDARY + 7 * all_reduce(MODEL, 2), changes=STAGED),
     "async_pipeline": Case({}, BOUNDARY + 7 * all_reduce(MODEL, 2), changes=STAGED),
     # A worker of the first stage has 32 elements, and one of the second stage 36.
