@@ -7,6 +7,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from simdist.parallelism.job import Job
+from simdist.parallelism.pipeline.links import Direction
 from simdist.parallelism.pipeline.passes import PipelineStep
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica import WorkerState
@@ -16,7 +17,13 @@ from simdist.program.state_serialization import DynamicState, iter_tensors
 from simdist.schedules.every_step import EveryStepProgram
 from simdist.schedules.pipeline.boundary_attacks import BoundaryAttack
 from simdist.schedules.pipeline.sentinel_link import LinkState, SentinelLink, list_incoming
-from simdist.schedules.pipeline.sentinel_verifier import Verdict, VerifierState, init_verifier
+from simdist.schedules.pipeline.sentinel_verifier import (
+    Verdict,
+    Verifier,
+    VerifierSettings,
+    VerifierState,
+    init_verifier,
+)
 from simdist.schedules.pipeline.synchronous import PipelineSchedule
 from simdist.schedules.schedule import schedules
 from simdist.settings import Fraction, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
@@ -73,6 +80,11 @@ class Sentinel(PipelineSchedule):
         """The first step in which attackers corrupt their messages."""
         return (self.attack.start if self.attack else None) or self.warmup + 1
 
+    def configure_verifier(self, direction: Direction) -> VerifierSettings:
+        """Return the settings of the verifiers of one direction."""
+        beta = self.activation_beta if direction == "activations" else self.gradient_beta
+        return VerifierSettings(beta, self.warmup, self.kappa, self.false_positive_rate, self.strikes, self.forgiveness)
+
     def select_attackers(self, job: Job) -> dict[int, list[int]]:
         """Return the attackers' indices within their stage, by stage."""
         stages = job.stages if job.stage is None else job.stage.split.stages
@@ -110,20 +122,26 @@ class SentinelProgram(Program):
     def __init__(self, job: Job, stage: StageTask, settings: Sentinel, attackers: list[int]) -> None:
         self.job, self.stage, self.settings, self.attackers = job, stage, settings, attackers
         self._plain = EveryStepProgram(job)
+        self._verified = list_incoming(stage) if settings.verify else {}
 
     async def start(self, worker: Worker) -> SentinelState:
         trained = await self._plain.start(worker)
         messages, like = self.settings.window * worker.count * self.job.accumulate, next(iter_tensors(trained))
         verifiers: dict[str, VerifierState] = {
-            direction: init_verifier(shapes, messages, like)
-            for direction, shapes in list_incoming(self.stage).items()
-            if self.settings.verify
+            direction: init_verifier(shapes, messages, like) for direction, shapes in self._verified.items()
         }
         return SentinelState(trained, LinkState(verifiers, False, DynamicState()))
 
     async def step(self, worker: Worker, state: SentinelState, step: int) -> tuple[SentinelState, Report]:
-        attacks, replica = worker.index in self.attackers, self._plain.replica
-        link = SentinelLink(self.settings, self.stage, state.link, step, attacks)
+        settings, attacks, replica = self.settings, worker.index in self.attackers, self._plain.replica
+        verifiers = {
+            key: Verifier(settings.configure_verifier(key), key, shapes, state.link.verifiers[key], step)
+            for key, shapes in self._verified.items()
+        }
+        attack, checks = settings.attack if attacks else None, verifiers if settings.verify else None
+        link = SentinelLink(
+            self.stage, state.link, step, checks, settings.skip_downstream, attack, settings.attack_start
+        )
         trained, report = await replica.train(worker, state.trained, step, pipeline=PipelineStep(link=link))
         state = SentinelState(trained, await link.finish_step(worker))
         if self.job.evaluates(step):

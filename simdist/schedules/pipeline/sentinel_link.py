@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,11 +14,9 @@ from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker, together
 from simdist.program.objective import MicroBatch
 from simdist.program.state_serialization import DynamicState
+from simdist.schedules.pipeline.boundary_attacks import BoundaryAttack
 from simdist.schedules.pipeline.sentinel_verifier import Verdict, Verifier, VerifierState
 from simdist.workloads.stages import Tensors
-
-if TYPE_CHECKING:
-    from simdist.schedules.pipeline.sentinel import Sentinel
 
 #: Ledger purposes and tags of the one-byte messages between neighboring stages.
 SKIP_FLAG, BAN_NOTICE = "skip_flag", "ban_notice"
@@ -54,19 +52,26 @@ class SentinelLink(StageLink):
     """One worker's link for one step. It issues the same requests whatever the values, verdicts and bans.
 
     Args:
-        attacks: Whether the slot's original worker is an attacker.
+        verifiers: The verifier of each incoming direction, or None if the pipeline is unprotected.
+        sends_flags: Whether each message comes with a flag that tells the next verifier to skip it.
+        attack: The attack of the slot's original worker, or None if it is honest.
+        attack_start: The first step of that attack.
     """
 
-    def __init__(self, settings: Sentinel, stage: StageTask, state: LinkState, step: int, attacks: bool) -> None:
-        self._settings, self._stage, self._state, self._step = settings, stage, state, step
-        self._plain = PlainLink(stage)
-        self._attack = settings.attack if attacks and not state.banned else None
-        self.verifiers = {
-            direction: Verifier(settings, direction, shapes, state.verifiers[direction], step)
-            for direction, shapes in list_incoming(stage).items()
-            if settings.verify
-        }
-        self._sends_flags = settings.verify and settings.skip_downstream
+    def __init__(
+        self,
+        stage: StageTask,
+        state: LinkState,
+        step: int,
+        verifiers: dict[Direction, Verifier] | None,
+        sends_flags: bool,
+        attack: BoundaryAttack | None,
+        attack_start: int,
+    ) -> None:
+        self._stage, self._state, self._step, self._plain = stage, state, step, PlainLink(stage)
+        self.verifiers, self._protected = verifiers or {}, verifiers is not None
+        self._sends_flags = sends_flags and self._protected
+        self._attack, self._attack_start = None if state.banned else attack, attack_start
         self._sent = Counter[Direction]()
         self._honest: dict[str, list[list[Tensor]]] = {}
         #: The micro-batches, by their index in the step, for which a verifier has substituted its EMA.
@@ -98,14 +103,14 @@ class SentinelLink(StageLink):
             states[direction] = state
             await self._send_bit(worker, -OFFSETS[direction], BAN_NOTICE, bans, state.ema)
         banned = self._state.banned
-        for direction in self._sent if self._settings.verify else ():
+        for direction in self._sent if self._protected else ():
             banned |= await self._receive_bit(worker, OFFSETS[direction], BAN_NOTICE)
         delay = self._attack.delay if self._attack else 0
         history = {key: [*self._state.history.get(key, []), sent][-delay:] for key, sent in self._honest.items()}
         return LinkState(states, banned, DynamicState(history))
 
     def _corrupt(self, worker: Worker, direction: Direction, tensors: Tensors, index: int) -> Tensors:
-        attack, start = self._attack, self._settings.attack_start
+        attack, start = self._attack, self._attack_start
         if attack is None or not attack.corrupts(direction) or tensors[0].is_meta:
             return tensors
         if attack.delay and self._step >= start - attack.delay:

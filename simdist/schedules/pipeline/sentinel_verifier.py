@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 from math import nan, prod
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,9 +26,6 @@ from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.workloads.stages import Tensors
 
-if TYPE_CHECKING:
-    from simdist.schedules.pipeline.sentinel import Sentinel
-
 #: Ledger purpose of the checks and of pooling their results.
 VERIFICATION = "verification"
 METRICS = 4
@@ -37,7 +34,20 @@ PROJECTIONS = 16
 MIN_SPREAD = 0.01
 
 
+class VerifierSettings(NamedTuple):
+    """The settings of :class:`simdist.schedules.pipeline.sentinel.Sentinel` that apply to one direction's verifier."""
+
+    beta: float
+    warmup: int
+    kappa: float
+    false_positive_rate: float
+    strikes: int
+    forgiveness: float
+
+
 class Verdict(IntEnum):
+    """The result of a check. A message is skipped if an earlier verifier has flagged its micro-batch."""
+
     ACCEPTED = 0
     FLAGGED = 1
     SKIPPED = 2
@@ -97,7 +107,7 @@ class Verifier:
 
     def __init__(
         self,
-        settings: Sentinel,
+        settings: VerifierSettings,
         direction: Direction,
         shapes: Sequence[tuple[int, ...]],
         state: VerifierState,
@@ -169,8 +179,7 @@ class Verifier:
         total = await stage.sum(torch.where(stage.share(learned, -1)[:, None], torch.stack(self._means), 0).sum(0))
         ema, window, strikes = state
         if count := decide(learned.sum(), planned=0):
-            beta = settings.activation_beta if self._direction == "activations" else settings.gradient_beta
-            ema = total / count if self._step == 1 else beta * ema + (1 - beta) * total / count
+            ema = total / count if self._step == 1 else settings.beta * ema + (1 - settings.beta) * total / count
         if self._step > 1:  # the first step has no EMA to measure distances from
             window = torch.cat([window[len(distances) :], torch.where(learned[:, None], distances, nan)])
         if not shifted:

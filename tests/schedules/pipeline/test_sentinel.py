@@ -12,7 +12,7 @@ from simdist.errors import InputError
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules.pipeline.boundary_attacks import AttackKind, BoundaryAttack
-from simdist.schedules.pipeline.sentinel_verifier import compute_thresholds, measure_distances
+from simdist.schedules.pipeline.sentinel_verifier import Verifier, compute_thresholds, measure_distances
 
 BYTE_GPT = {"name": "byte_gpt", "width": 16, "depth": 2, "heads": 1, "context": 16, "batch": 8, "mlp": "relu2"}
 BYTE_GPT |= {"hidden": 32, "validation_batches": 2}
@@ -116,6 +116,21 @@ def test_the_delay_attack_sends_the_message_of_earlier_steps(train, monkeypatch)
     train(configure({"name": "sentinel", "verify": False, "attack": attack}, steps=4, accumulate=2, mesh={"stages": 2}))
     honest, sent = zip(*calls, strict=True)
     assert torch.equal(torch.stack(sent[4:]), torch.stack(honest[:4]))
+
+
+@pytest.mark.slow
+def test_each_direction_keeps_an_ema_of_the_mean_row(train, monkeypatch):
+    seen, check = {}, Verifier.check
+
+    async def record(self, worker, tensors, skip):
+        seen.setdefault(worker.mesh.stages.index, []).append((tensors[0].mean((0, 1)), self._state.ema))
+        return await check(self, worker, tensors, skip)
+
+    monkeypatch.setattr(Verifier, "check", record)
+    train(configure({"name": "sentinel"}, steps=3, mesh={"stages": 2}))
+    for stage, beta in ((1, 0.9), (0, 0.8)):
+        means, emas = zip(*seen[stage], strict=True)
+        torch.testing.assert_close(emas[2], beta * means[0] + (1 - beta) * means[1], rtol=1e-4, atol=1e-9)
 
 
 def corrupt(x, step=1, **settings):
