@@ -35,6 +35,7 @@ from simdist.schedules.pipeline.asynchronous import AsyncPipeline
 from simdist.schedules.pipeline.sentinel import Sentinel
 from simdist.schedules.pipeline.subspace import Subspace
 from simdist.schedules.pipeline.synchronous import Pipeline
+from simdist.schedules.pipeline.upm import UPM
 from simdist.schedules.schedule import Schedule, schedules
 
 __all__ = [
@@ -42,6 +43,7 @@ __all__ = [
     "QSR",
     "SAVIC",
     "SPARTA",
+    "UPM",
     "AdAdaGrad",
     "AsyncLocalSGD",
     "AsyncMesh",

@@ -51,6 +51,10 @@ EVERY = {"every": 3}
 #: Two replicas of two stages. Each of a step's three micro-batches passes one number each way per replica and shard.
 STAGED = {"mesh": {"replicas": 2, "stages": 2, "shards": SHARDS}, "accumulate": 3}
 BOUNDARY = STEPS * 3 * 2 * SHARDS * 2 * 8
+#: A decoder with 5,032 parameters, 40 of them norm gains, and four tokens per micro-batch.
+DECODER = {"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1}
+STAGED_DECODER = {**STAGED, "workload": {**DECODER, "validation_batches": 1}}
+TOKENS = STEPS * 3 * 2 * SHARDS * 4
 CASES = {
     "every_step": Case({}, 7 * all_reduce(MODEL)),
     "lookahead": Case(EVERY, 7 * all_reduce(MODEL)),
@@ -97,6 +101,10 @@ CASES = {
     "async_mesh": Case(
         {"fraction": 0.25, "delay": 2}, BOUNDARY + 7 * SHARDS * all_reduce(8 * (8 + 9), 2), changes=STAGED
     ),
+    # Two coordinates pass each way per token, and its id forward.
+    "subspace": Case({"rank": 2}, TOKENS * (2 * 2 * 8 + 1) + 7 * all_reduce(8 * 5032, 2), changes=STAGED_DECODER),
+    # Each replica sends two 8 x 8 transforms, and the norm gains are frozen.
+    "upm": Case(EVERY, TOKENS * 2 * 8 * 8 + 2 * 2 * MATRIX + 7 * all_reduce(8 * 4992, 2), changes=STAGED_DECODER),
 }
 TIMELESS = [name for name in CASES if schedules.get(name).timeless]
 DEVICE = {"device": "custom", "peak_flops": 1e7, "mfu": 1.0}

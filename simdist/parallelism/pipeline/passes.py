@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.errors import RunError
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
@@ -88,6 +89,7 @@ class StagePasses:
         params = [param for unit in stage.units for param in unit.params]
         #: The parameters that get a gradient, in a fixed order.
         self._trained = dict.fromkeys(param.name for param in (*params, *stage.borrowed) if param.trained)
+        self._unreached = {param.name for param in params if not param.reached}
         self._link = PlainLink(stage)
 
     async def run(
@@ -181,6 +183,11 @@ class StagePasses:
     ) -> StageGradients:
         """Fill in the gradients of unused parameters, and add those that later stages computed for tied ones."""
         used = set(total)
+        if unexpected := sorted(used & self._unreached):
+            raise RunError(
+                f"the loss reached parameter {unexpected[0]!r}, which is marked as unused; expected "
+                "workload.unreached to list only parameters that the loss never uses"
+            )
         for name in self._trained:
             if name not in total:
                 total[name] = torch.zeros_like(params[name], dtype=self.job.precision.reduce)

@@ -33,6 +33,7 @@ _DISPLAY_NAMES = {
     "gpipe": "GPipe",
     "grouped_adamw": "AdamW (two groups)",
     "lion": "Lion",
+    "nadam": "NAdam",
     "majority_vote": "majority vote",
     "muon": "Muon",
     "muon_bp": "MuonBP",

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
+from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
@@ -167,7 +168,11 @@ class RunEstimate:
     @cached_property
     def utilisation(self) -> float:
         """The fraction of step time that workers spend in the model's forward and backward passes."""
-        useful = useful_seconds(self.ops, build_compute(self.scenario)) / self.steps
+        useful = useful_seconds(self.ops, model := build_compute(self.scenario)) / self.steps
+        if isinstance(log := self.recording, EventLog) and self.scenario.mesh.stages > 1:
+            stages = self.scenario.mesh.shape.group("stages", 0)
+            steps = ([tuple(log.waves[i] for i in waves) for _, waves in log.iter_steps(worker)] for worker in stages)
+            useful = math.fsum(useful_seconds(ops, model) for ops in steps) / len(stages) / self.steps
         return useful / self.step_seconds if self.step_seconds else 0.0
 
     @property

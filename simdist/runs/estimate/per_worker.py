@@ -102,8 +102,11 @@ def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
             StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
         )
         ops.append(accounting.waves[step])
+    means, own = (
+        ("bytes and utilization", "phases and FLOPs") if job.stages else ("bytes", "phases, FLOPs and utilization")
+    )
     note = (
-        f"workers differ: bytes are the mean over workers; phases, FLOPs and utilization are for worker {busiest}, "
+        f"workers differ: {means} are the mean over workers; {own} are for worker {busiest}, "
         "which computes the most; memory is the maximum over workers, excluding messages in flight"
     )
     slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))

@@ -56,7 +56,6 @@ class StreamingDiLoCo(DiLoCo):
     delay: NonNegativeInt = 1
     alpha: Fraction = 0.5
 
-
     @model_validator(mode="after")
     def _check_delay(self) -> StreamingDiLoCo:
         if self.delay > self.every:

@@ -115,6 +115,11 @@ def test_the_bubble_equals_the_closed_form(order, stages, micros):
     assert bubble == pytest.approx((stages - 1) / (micros + stages - 1), rel=1e-9)
 
 
+def test_utilization_is_the_mean_over_unequal_stages():
+    estimate = plan(configure(steps=1, workload=TEACHER, mesh={"stages": 2, "split_at": ["matrices.1"]}))
+    assert estimate.utilisation == pytest.approx(0.5, rel=0.05)
+
+
 def test_messages_queue_on_a_slow_link_while_latency_overlaps():
     stages, micros, latency, transfer = 4, 6, 0.5, 1.0
     network = {**FREE_NETWORK, "topology": "line", "bandwidth": 64 / transfer, "latency": latency}
