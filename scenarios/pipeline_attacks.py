@@ -11,9 +11,7 @@ from typing import get_args
 import simdist
 from simdist import ComputeSettings, MeshSettings, Scenario, Sweep
 from simdist.optimizers import AdamW
-from simdist.schedules import LearningRate
-from simdist.schedules.pipeline.boundary_attacks import AttackKind, BoundaryAttack
-from simdist.schedules.pipeline.sentinel import Sentinel
+from simdist.schedules import AttackKind, BoundaryAttack, LearningRate, Sentinel
 from simdist.workloads import ByteGPT
 
 

@@ -256,7 +256,8 @@ class Worker:
 
     def across_stages(self) -> Worker:
         """Return a copy whose messages name stages instead of workers, and stay within its replica and shard."""
-        return replace(self, peers=self.pipeline)
+        rest = self.observations, self.measures, self.dealer, self.pipeline, self.pipeline
+        return Worker(self.index, self.count, self.mesh, self.seed, self.ops, *rest)
 
     def without_stages(self) -> Worker:
         """Return a copy whose collectives along ``mesh.stages`` are no-ops."""

@@ -32,6 +32,7 @@ from simdist.schedules.local.sparta import SPARTA
 from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
 from simdist.schedules.pipeline.async_mesh import AsyncMesh
 from simdist.schedules.pipeline.asynchronous import AsyncPipeline
+from simdist.schedules.pipeline.boundary_attacks import AttackKind, BoundaryAttack
 from simdist.schedules.pipeline.sentinel import Sentinel
 from simdist.schedules.pipeline.subspace import Subspace
 from simdist.schedules.pipeline.synchronous import Pipeline
@@ -49,6 +50,8 @@ __all__ = [
     "AsyncMesh",
     "AsyncPipeline",
     "AsyncServer",
+    "AttackKind",
+    "BoundaryAttack",
     "DelayedNesterov",
     "DesLoc",
     "DiLoCo",

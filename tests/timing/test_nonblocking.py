@@ -83,11 +83,11 @@ def test_streaming_diloco_hides_its_transfers_under_compute(tmp_path):
     assert {x["args"]["step"] for x in spans if x["name"].startswith("forward") and start <= x["ts"] < end} == {7, 8}
 
 
-class PerWorker(StreamingDiLoCo):
-    name: str = "per_worker"
-    uniform = False
+class TimingDependent(StreamingDiLoCo):
+    name: str = "timing_dependent"
+    uniform = timeless = False
 
 
-def test_a_non_uniform_schedule_cannot_begin_a_collective(tmp_path):
-    with pytest.raises(SimdistError, match=r"begin\(\).*uniform"):
-        run(tmp_path / "run", PerWorker(every=4))
+def test_a_schedule_that_depends_on_timing_cannot_begin_a_collective(tmp_path):
+    with pytest.raises(SimdistError, match=r"begin\(\).*timeless"):
+        run(tmp_path / "run", TimingDependent(every=4))

@@ -174,8 +174,10 @@ class StagePasses:
     def _accumulate(self, total: Values, input_grads: Tensors, gradients: Values) -> Tensors:
         dtype = self.job.precision.reduce
         for name, grad in gradients.items():
-            cast = grad if dtype is None else grad.to(dtype)
-            total[name] = total[name] + cast if name in total else cast
+            if name in total:
+                total[name].add_(grad)
+            else:  # copied, because autograd may return one tensor for several parameters
+                total[name] = grad.to(dtype or grad.dtype, memory_format=torch.contiguous_format, copy=True)
         return input_grads
 
     async def _complete(
