@@ -101,6 +101,27 @@ class HandleOp(SleepOp):
 
 
 @dataclass(frozen=True)
+class StreamOp(SleepOp):
+    """The place of a wave among the streams of a launched script. It ends each such wave and takes no time.
+
+    Attributes:
+        lane: the ``main`` stream, another ``device`` stream, that of a future's ``callback`` or of a process ``group``,
+            or ``own`` for a wave that belongs to no stream.
+        stream: distinguishes the streams of a step.
+        after: the waves that must end first, each given as its distance back from this one.
+        action: ``issue`` starts the wave's collective without waiting for it, and ``wait`` blocks until the collectives
+            with the same ``tag`` have ended. ``run`` does neither.
+    """
+
+    seconds: float = 0.0
+    lane: str = "main"
+    stream: int = 0
+    after: tuple[int, ...] = ()
+    action: str = "run"
+    tag: int = 0
+
+
+@dataclass(frozen=True)
 class SendOp:
     """A point-to-point send. If ``wait`` is true, the sender blocks until the message arrives.
 

@@ -5,7 +5,8 @@ shards, and a pipeline only stages. ``workers`` is the flattened mesh, and ``sta
 one stage.
 
 A *subgroup* restricts an axis that spans replicas to some of them. Its name lists them, as in ``replicas[0,2,3]``, so a
-recorded collective identifies its ranks without any table of groups.
+recorded collective identifies its ranks without any table of groups. A suffix such as ``#1`` tells groups with the same
+ranks apart.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ AXES = {
     "workers": ("replicas", "stages", "shards"),
 }
 
-_SUBGROUP_NAME = re.compile(r"(replicas|stage_workers|workers)\[([0-9]+(?:,[0-9]+)*)\]")
+_SUBGROUP_NAME = re.compile(r"(replicas|stage_workers|workers)\[([0-9]+(?:,[0-9]+)*)\](?:#[0-9]+)?")
 
 
 @lru_cache(maxsize=4096)

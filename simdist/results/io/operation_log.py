@@ -3,7 +3,8 @@
 For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
 one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. For asynchronous runs,
 ``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
-worker's wave indices and step reports.
+worker's wave indices and step reports. For a launched script, ``steps`` lists the wave indices of the distinct steps,
+and each worker has indices into it instead.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ from simdist.communication.descriptors import (
     SendOp,
     SleepOp,
     StepOps,
+    StreamOp,
     WaveOps,
 )
-from simdist.communication.event_log import EventLog, WorkerTurn
+from simdist.communication.event_log import EventLog
 from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError, format_command
 from simdist.program.mesh_shape import AXES, parse_axis
@@ -39,6 +41,7 @@ _KINDS: dict[str, type[Op]] = {
     "compute": ComputeOp,
     "sleep": SleepOp,
     "handle": HandleOp,
+    "stream": StreamOp,
     "send": SendOp,
     "receive": ReceiveOp,
 }
@@ -100,9 +103,15 @@ class ProgramFile:
 Recording: TypeAlias = "ProgramFile | EventLog"
 
 
-def write_program(path: Path, recording: Recording) -> None:
-    """Write ``program.json``."""
+def write_program(path: Path, recording: Recording, by_step: bool = False) -> None:
+    """Write ``program.json``. With ``by_step``, the steps of an asynchronous run are stored once if they repeat."""
     data = recording.to_plain() if isinstance(recording, ProgramFile) else _serialize_transcript(recording)
+    if by_step and isinstance(recording, EventLog):
+        steps: dict[tuple[int, ...], int] = {}
+        for worker, entry in enumerate(data["workers"]):
+            del entry["asked"]
+            entry["steps"] = [steps.setdefault(tuple(waves), len(steps)) for _, waves in recording.iter_steps(worker)]
+        data["steps"] = list(steps)
     with atomic_file(path) as draft:
         draft.write_text(json.dumps(data), encoding="utf-8")
 
@@ -144,14 +153,22 @@ def _parse_transcript(data: Any) -> EventLog:
         for replica in (parse_axis(op.axis)[1] or ()) if isinstance(op, CollectiveOp) else ():
             _check_index(replica, len(workers), "axis")
     transcript = EventLog(len(workers))
-    for wave in waves:
-        transcript.intern_wave(wave)
+    indices = list(map(transcript.intern_wave, waves))
+
+    def look_up(numbers: Any) -> list[int]:
+        return [indices[_check_index(number, len(waves), "asked")] for number in numbers]
+
+    steps = list(map(look_up, data.get("steps", ())))
     for worker, entry in enumerate(workers):
+        asked = transcript.wave_indices[worker]
+        for step in entry.get("steps", ()):
+            asked.extend(steps[_check_index(step, len(steps), "steps")])
+        asked.extend(() if "steps" in entry else look_up(entry["asked"]))
         reports = {turn: [(int(step), dict(numbers)) for step, numbers in ended] for turn, ended in entry["reports"]}
-        for turn, number in enumerate(entry["asked"]):
-            transcript.add(worker, WorkerTurn(reports.get(turn, ()), waves[_check_index(number, len(waves), "asked")]))
+        kept = range(len(asked) + bool(entry["ended"]))
+        transcript.reports[worker].update(sorted((turn, x) for turn, x in reports.items() if x and turn in kept))
         if entry["ended"]:
-            transcript.add(worker, WorkerTurn(reports.get(len(entry["asked"]), ()), None))
+            transcript.ended.add(worker)
     return transcript
 
 
@@ -185,6 +202,8 @@ def _parse_op(fields: dict[str, Any]) -> Op:
             _check_types(fields[name])
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
+    if "after" in fields:
+        fields["after"] = tuple(_check_index(distance, 2**31, "after") for distance in fields["after"])
     if "gradients" in fields:
         fields["gradients"] = tuple(GradientReadiness(**gradient) for gradient in fields["gradients"])
         if fields["gradients"] and not fields.get("number_bytes"):

@@ -242,9 +242,9 @@ class EventClock(GraphExecutor):
         if (last := waiting.prepared.chains.get(number)) is not None and not waiting.answers:
             times = list(accumulate(running.seconds[number : last + 1], initial=self.now))
             self._carrier.call_at(times[-1], partial(self._end_chain, worker, number, times))
-        elif (tags := waiting.prepared.detached.get(number)) is not None:
+        elif (tags := waiting.prepared.background.transfers.get(number)) is not None:
             self._detach(worker, number, tags)
-        elif (tag := waiting.prepared.waits.get(number)) is not None:
+        elif (tag := waiting.prepared.background.waits.get(number)) is not None:
             self.detached.wait(worker, tag, partial(self._end, worker, number, self.now))
         else:
             super()._begin(worker, number)
@@ -325,7 +325,7 @@ class EventClock(GraphExecutor):
         ops = tuple(op for op in task.ops if isinstance(op, CollectiveOp))
         turn = self._issued[worker][ops[0].axis] + waiting.prepared.turns[task.places[0], number]
         group, places = self._groups.group_of(ops[0].axis, worker), list(map(waiting.place, task.places))
-        self.detached.issue(ops, group, turn, places, tags, waiting.step)
+        self.detached.issue(ops, group, turn, places, tags, waiting.step, waiting.prepared.background.by_axis)
         waiting.talks[number] = []
         self._end(worker, number, self.now)
 

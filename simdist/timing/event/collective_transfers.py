@@ -69,6 +69,7 @@ class _Detached:
     ops: tuple[CollectiveOp, ...]
     group: tuple[int, ...]
     turn: int
+    queue: str
     places: dict[int, Sequence[OpPosition]] = field(default_factory=dict)
     tags: dict[int, frozenset[int]] = field(default_factory=dict)
     step: int = 0
@@ -102,15 +103,19 @@ class DetachedCollectives:
         places: Sequence[OpPosition],
         tags: frozenset[int],
         step: int,
+        by_axis: bool,
     ) -> None:
-        """Register one rank's fused collectives, the first of which is number ``turn`` on its axis."""
+        """Register one rank's fused collectives, the first of which is number ``turn`` on its axis.
+
+        With ``by_axis``, they wait only for earlier collectives on that axis.
+        """
         worker, key = places[0].worker, (ops[0].axis, group[0], turn)
-        transfer = self._gathering.setdefault(key, _Detached(ops, group, turn))
-        if transfer.ops != ops:
+        transfer = self._gathering.setdefault(key, _Detached(ops, group, turn, ops[0].axis * by_axis))
+        if list(map(_identify, transfer.ops)) != list(map(_identify, ops)):
             raise mismatch_error(next(iter(transfer.places)), transfer.ops[0], worker, ops[0], turn)
         transfer.places[worker], transfer.tags[worker] = places, tags
         if worker == group[0]:
-            transfer.step = step
+            transfer.ops, transfer.step = ops, step
             self.issued[step] += len(ops)
         self._queues[worker].append(transfer)
         if len(transfer.places) == len(group):
@@ -124,11 +129,14 @@ class DetachedCollectives:
         else:
             resume()
 
+    def _find_first(self, worker: int, queue: str) -> _Detached | None:
+        return next((transfer for transfer in self._queues[worker] if transfer.queue == queue), None)
+
     def _start_if_ready(self, transfer: _Detached) -> None:
         group = transfer.group
         if transfer.started or len(transfer.places) < len(group):
             return
-        if all(self._queues[worker][0] is transfer for worker in group):
+        if all(self._find_first(worker, transfer.queue) is transfer for worker in group):
             transfer.started = True
             self._launcher.start(transfer.ops, group, False, partial(self._end, transfer))
 
@@ -138,9 +146,14 @@ class DetachedCollectives:
             end, turn = self._carrier.now, transfer.turn + item
             self._on_event(Event(op, "collective", places, start, end, None, turn, plan, transfer.step, detached=True))
         for worker in transfer.group:
-            self._queues[worker].popleft()
+            self._queues[worker].remove(transfer)
         for worker in transfer.group:
             for tag, resume in self._waiting.pop(worker, ()):
                 self.wait(worker, tag, resume)
-            if self._queues[worker]:
-                self._start_if_ready(self._queues[worker][0])
+            if (following := self._find_first(worker, transfer.queue)) is not None:
+                self._start_if_ready(following)
+
+
+def _identify(op: CollectiveOp) -> tuple[object, ...]:
+    """Return what all ranks must agree on. A script may issue one collective from different lines."""
+    return op.op, op.payload_bytes, op.codec, op.root

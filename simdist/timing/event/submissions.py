@@ -30,6 +30,7 @@ from simdist.timing.graph import step_items
 from simdist.timing.graph.background import detach_transfers
 from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
 from simdist.timing.overlap import Overlap
+from simdist.timing.overlap.policy import Background
 
 
 @dataclass(frozen=True)
@@ -45,8 +46,7 @@ class PreparedWaves:
         asked: total number of collectives by mesh axis.
         parts: number of tasks that the collective at each position is split into.
         chains: the first and last index of each run of compute tasks during which no other task of the graph can run.
-        detached: the tags of each non-blocking collective, by task index.
-        waits: the tag that each waiting task waits for, by task index.
+        background: the non-blocking collectives.
     """
 
     costs: TimedGraph
@@ -55,8 +55,7 @@ class PreparedWaves:
     asked: Counter[str]
     parts: Counter[step_items.StepPosition]
     chains: dict[int, int]
-    detached: dict[int, frozenset[int]]
-    waits: dict[int, int]
+    background: Background
 
 
 @dataclass(slots=True)
@@ -160,8 +159,11 @@ def prepare_waves(
     for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
         turns[at, number] = asked[axis]
         asked[axis] += 1
-    parts, handles = Counter(at for at, _ in turns), detach_transfers(costs.graph)
-    return PreparedWaves(costs, origins, turns, asked, parts, _find_chains(costs), handles.transfers, handles.waits)
+    if (background := overlap.find_background(costs.graph)) is None:
+        handles = detach_transfers(costs.graph)
+        background = Background(handles.transfers, handles.waits)
+    parts = Counter(at for at, _ in turns)
+    return PreparedWaves(costs, origins, turns, asked, parts, _find_chains(costs), background)
 
 
 def _find_chains(costs: TimedGraph) -> dict[int, int]:

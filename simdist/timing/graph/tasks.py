@@ -23,7 +23,7 @@ COMPUTE = "compute"
 #: Separates the display name from the task index in the name of a single-task stream.
 _INDEX_SEPARATOR = " #"
 #: Placeholder for decoding a received message, whose cost is known only after it arrives.
-_PENDING_DECODE = ComputeOp(0.0, purpose="decode")
+PENDING_DECODE = ComputeOp(0.0, purpose="decode")
 
 
 @dataclass(frozen=True)
@@ -145,7 +145,7 @@ class GraphBuilder(LegacyGraphBuilder):
         encodes = tuple(op.encode for op in all_ops if isinstance(op, CollectiveOp | SendOp) and op.encode is not None)
         decodes = tuple(op.decode for op in all_ops if isinstance(op, CollectiveOp) and op.decode is not None)
         if not decodes and any(isinstance(op, ReceiveOp) for op in all_ops):
-            decodes = (_PENDING_DECODE,)
+            decodes = (PENDING_DECODE,)
         if encodes:
             after = (self._append_task(encodes, (), compute, after),)
         fused: dict[tuple[object, ...], list[StepItem]] = {}

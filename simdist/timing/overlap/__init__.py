@@ -4,5 +4,6 @@ from simdist.timing.overlap.ddp import DDP
 from simdist.timing.overlap.fsdp import FSDP
 from simdist.timing.overlap.no_overlap import NoOverlap
 from simdist.timing.overlap.policy import Overlap, overlaps
+from simdist.timing.overlap.streams import Streams
 
-__all__ = ["DDP", "FSDP", "NoOverlap", "Overlap", "overlaps"]
+__all__ = ["DDP", "FSDP", "NoOverlap", "Overlap", "Streams", "overlaps"]

@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import NamedTuple
 
 from simdist.communication.descriptors import StepOps
 from simdist.compat.legacy_mixins import LegacyOverlap
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.timing.graph.tasks import StepGraph
+
+
+class Background(NamedTuple):
+    """The non-blocking collectives of a task graph.
+
+    Attributes:
+        transfers: the tags of each non-blocking collective, by task index.
+        waits: the tag that each waiting task waits for, by task index.
+        by_axis: whether only collectives on the same axis run one after another, instead of all.
+    """
+
+    transfers: dict[int, frozenset[int]]
+    waits: dict[int, int]
+    by_axis: bool = False
 
 
 class Overlap(Settings, LegacyOverlap, ABC):
@@ -31,6 +46,10 @@ class Overlap(Settings, LegacyOverlap, ABC):
     @abstractmethod
     def graph(self, step: StepOps) -> StepGraph:
         """Return the task graph of a recorded step, with the tasks in topological order."""
+
+    def find_background(self, graph: StepGraph) -> Background | None:
+        """Return the non-blocking collectives of a graph from :meth:`graph`, or None for those of ``worker.begin``."""
+        return None
 
     @abstractmethod
     def problem(self, shards: int, timeless: bool) -> str | None:
