@@ -14,6 +14,7 @@ from simdist.compat.imports import install_import_hook
 from simdist.machine.supported_systems import require_supported_system
 
 if TYPE_CHECKING:
+    from simdist.api.launching import launch as launch
     from simdist.api.loading import export as export
     from simdist.api.loading import load as load
     from simdist.api.loading import report as report
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from simdist.api.training import sweep as sweep
     from simdist.commands.script_entry import main as main
     from simdist.engines.settings import EngineSettings as EngineSettings
+    from simdist.launcher.metrics import log as log
     from simdist.optimizers.learning_rate import LearningRate as LearningRate
     from simdist.scenario import CheckpointSettings as CheckpointSettings
     from simdist.scenario import CompressionSettings as CompressionSettings
@@ -48,6 +50,8 @@ __version__ = "0.2.0"
 #: Public names, grouped by the module that defines them.
 _PLACES = {
     "simdist.api.results": ("Run", "Study", "retime"),
+    "simdist.api.launching": ("launch",),
+    "simdist.launcher.metrics": ("log",),
     "simdist.api.planning": ("plan",),
     "simdist.api.loading": ("export", "load", "report"),
     "simdist.api.studies": ("Tuned", "study", "tune"),

@@ -52,17 +52,18 @@ ROOMS = {
     "timing": "program codecs communication network files",
     # who runs programs
     "engines": "program codecs communication timing machine",
-    "ray": "program engines machine",
+    "launcher": "program codecs workloads communication engines machine",
+    "ray": "program engines launcher machine",
     # where the axes meet: settings only
-    "scenario": "program codecs aggregation optimizers workloads schedules communication network timing engines files "
-    "machine",
+    "scenario": "program codecs aggregation optimizers workloads schedules communication network timing engines "
+    "launcher files machine",
     # what is left of a run
     "results": "program communication network timing files machine",
     # and where else its numbers go
     "tracking": "results files machine",
     # everything together
     "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario results "
-    "tracking files machine",
+    "launcher tracking files machine",
     # several runs with one purpose
     "studies": "ray scenario results runs files machine",
     "api": "scenario results tracking runs studies files machine",
@@ -88,7 +89,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "transformers": ("simdist/workloads/hugging_face.py",),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
-    "torch.distributed": (),  # blocks have an exchange of their own
+    "torch.distributed": ("simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
 }
 
 #: scripts that hold simdist against something else: they use its parts, and real torch.distributed
@@ -123,6 +124,9 @@ WALL_TIME = (
     "simdist/runs/checkpointing.py",
     "simdist/results/io/output_folder.py",
     "simdist/runs/event/driver.py",
+    "simdist/runs/launch/record.py",
+    "simdist/launcher/host.py",
+    "simdist/launcher/rank/compute_meters.py",
     "simdist/ray/*.py",
     "simdist/engines/ipc/rendezvous.py",
     "simdist/commands/watch_command.py",
@@ -142,6 +146,7 @@ MAY_ASK = (
 #: put the global streams, which third-party optimizers and users draw from, under keyed seeds, and find users' own ones
 SEEDS = (
     "simdist/optimizers/torch_bridge/functional_step.py",
+    "simdist/launcher/rank/main.py",
     "simdist/workloads/rng.py",
     "simdist/workloads/user_rng_check.py",
 )

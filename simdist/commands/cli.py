@@ -13,7 +13,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from simdist.commands.declarations import analysis, setup, training
+from simdist.commands.declarations import analysis, launching, setup, training
 from simdist.commands.options import COMPLETION, VERSION, example
 from simdist.commands.output import handle_output, options, report_error
 from simdist.errors import InputError
@@ -31,7 +31,7 @@ app = typer.Typer(
     rich_markup_mode=None,  # plain help fits on one screen
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-for group in (training, analysis, setup):
+for group in (training, launching, analysis, setup):
     app.registered_commands += group.app.registered_commands
 
 

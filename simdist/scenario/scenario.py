@@ -7,12 +7,10 @@ A scenario is immutable. It is validated in the same way whether it comes from a
 from __future__ import annotations
 
 import math
-import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import (
-    AfterValidator,
     BeforeValidator,
     Field,
     SerializeAsAny,
@@ -33,6 +31,8 @@ from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.names import FolderName as FolderName
+from simdist.scenario.names import Label as Label
 from simdist.scenario.sections import (
     ATTACK,
     COMPRESSION,
@@ -54,7 +54,7 @@ from simdist.scenario.timing_config import (
     check_timing_config,
 )
 from simdist.scenario.training_checks import check_lockstep, check_training
-from simdist.scenario.validation_errors import truncated_repr, validate_settings
+from simdist.scenario.validation_errors import validate_settings
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
@@ -67,36 +67,6 @@ WORKLOAD = ComponentKind(workloads, Workload, "simdist.workloads")
 SCHEDULE = ComponentKind(schedules, Schedule, "simdist.schedules", default="every_step")
 #: The kinds of scenario sections whose class is selected by name.
 KINDS = (WORKLOAD, OPTIMIZER, SCHEDULE, NETWORK, COMPRESSION, ATTACK, OVERLAP, STRAGGLERS)
-
-
-def _normalize_spaces(value: str) -> str:
-    """Replace Unicode spaces, which pasted text often contains, with plain ones, and drop zero-width ones."""
-    return "".join(" " if unicodedata.category(c) == "Zs" else c for c in value if c not in "\u200b\u2060\ufeff")
-
-
-def _check_folder_name(value: str) -> str:
-    if not value.strip(" .") or any(c in '/\\:*?"<>|' or not c.isprintable() for c in value):
-        raise ValueError(f"got {value!r}; expected a name that is valid in a folder name, such as 'orth-dion'")
-    return value
-
-
-def _check_label(value: str) -> str:
-    if hidden := next((c for c in value if not c.isprintable()), None):
-        raise ValueError(
-            f"got {truncated_repr(value)} with the unprintable character U+{ord(hidden):04X}; expected a single-line "
-            "name"
-        )
-    if not any(map(str.isalnum, value)) or len(value) > _LONGEST_LABEL:
-        raise ValueError(
-            f"got {truncated_repr(value)}; expected a single-line name of at most {_LONGEST_LABEL} characters, such "
-            "as 'top-1 %'"
-        )
-    return value
-
-
-_LONGEST_LABEL = 60
-FolderName = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_check_folder_name)]
-Label = Annotated[str, AfterValidator(_normalize_spaces), AfterValidator(_check_label)]
 
 
 def _bool_to_mode(value: Any) -> Any:

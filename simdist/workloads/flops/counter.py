@@ -43,7 +43,8 @@ FORMULAS: dict[str, Formula] = {
 _EMPTY_OPS = {"empty", "empty_like", "empty_strided", "empty_permuted", "new_empty", "new_empty_strided"}
 
 
-def _zero_flops(op: Any) -> float:
+def zero_flops(op: Any) -> float:
+    """The formula of the operators that count as free."""
     return 0.0
 
 
@@ -120,7 +121,7 @@ class FlopCounter(TorchDispatchMode):
             # A higher-order operator (loop or branch) that was not unrolled.
             return self._record_unknown_call(f"higher_order::{func.name()}", func(*args, **kwargs), args, kwargs)
         if func not in self._op_cache:
-            self._op_cache[func] = _formula_of(func), is_view(func)
+            self._op_cache[func] = find_formula(func), is_view(func)
         formula, view = self._op_cache[func]
         if formula is None and all(_is_plain(x) for x in tensors_in((args, kwargs))):
             with self:
@@ -135,7 +136,7 @@ class FlopCounter(TorchDispatchMode):
         owner = self._owner()
         if not view:
             self.moved[owner] += _total_bytes((args, kwargs, out))
-        if formula is not _zero_flops:
+        if formula is not zero_flops:
             try:
                 flops = self._flops(func, formula, args, kwargs, out)
                 self.by_owner[owner] += flops
@@ -186,7 +187,7 @@ class FlopCounter(TorchDispatchMode):
                     self.note("a kernel outside PyTorch", _total_bytes(x))
 
 
-def _formula_of(func: Any) -> Formula | None:
+def find_formula(func: Any) -> Formula | None:
     """Return the FLOP formula of an operator, or None if it is unknown."""
     name = _name(func)
     if name in FORMULAS:
@@ -194,7 +195,7 @@ def _formula_of(func: Any) -> Formula | None:
     registered = flop_registry.get(func._overloadpacket)
     if registered is not None:
         return lambda op: float(registered(**op.arguments, out_val=op.out))
-    return _zero_flops if is_zero_flop_op(func) else None
+    return zero_flops if is_zero_flop_op(func) else None
 
 
 def _is_plain(x: Tensor) -> bool:

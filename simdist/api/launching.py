@@ -1,0 +1,52 @@
+"""Python API for running a ``torch.distributed`` script under a simulated network."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from simdist.api.results import Run
+from simdist.machine.terminal import print_notice
+from simdist.results.io.run_reader import read_run
+from simdist.runs.launch.driver import launch_script
+from simdist.scenario.launch_settings import configure_launch
+
+
+def launch(
+    script: str | Path,
+    args: Sequence[object] = (),
+    *,
+    workers: int,
+    out: str | Path | None = None,
+    settings: Mapping[str, Any] | None = None,
+    wire: Mapping[str, str] | None = None,
+    loss_pattern: str | None = None,
+    ray_address: str | None = None,
+) -> Run:
+    """Run an unmodified ``torch.distributed`` script, as torchrun would, counting its bytes and simulating its time.
+
+    ``simdist.launch("train.py", ["--steps", 10], workers=8, settings={"network.bandwidth": "100Mbit/s"})``
+
+    Args:
+        script, args: the Python file and its command-line arguments.
+        workers: the number of ranks.
+        out: a new folder for the results. Defaults to ``runs/NAME`` for the script ``NAME.py``.
+        settings: overrides by dotted key, under ``network``, ``compute``, ``overlap``, ``engine`` and ``launch``.
+        wire: a lossy codec for each operation that is to be encoded, such as ``{"all_gather": "int8"}``.
+        loss_pattern: a regular expression whose first group finds the loss in the script's output.
+        ray_address: address of the Ray cluster to attach to when the engine is ``ray``.
+
+    Raises:
+        InputError: if a setting is invalid or the script does not exist. Nothing has run in that case.
+        RunError: if the script fails. The steps that all ranks finished remain in the folder.
+    """
+    section = {
+        "script": str(script),
+        "args": list(map(str, args)),
+        "wire": dict(wire or {}),
+        "loss_pattern": loss_pattern,
+    }
+    resolved = configure_launch(section, workers, settings or {})
+    folder = launch_script(resolved, None if out is None else Path(out), ray_address=ray_address, log=print_notice)
+    return Run(read_run(folder), None, asked=True)

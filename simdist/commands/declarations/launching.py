@@ -1,0 +1,68 @@
+"""The command that runs a user's own training script."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from simdist.commands.options import ENGINE, JSON, OUT, QUIET, RAY, SET, collect_overrides, example
+from simdist.commands.output import handle_output
+
+app = typer.Typer()
+
+
+@app.command(
+    # As with torchrun, everything after the script belongs to the script.
+    context_settings={"allow_interspersed_args": False},
+    epilog=example("simdist launch --workers 8 --set network.bandwidth=100Mbit/s train.py --steps 10"),
+)
+@handle_output
+def launch(
+    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that runs under torchrun.")],
+    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="The script's arguments.")] = None,
+    workers: Annotated[int | None, typer.Option("--workers", min=1, metavar="N", help="Number of ranks.")] = None,
+    per_node: Annotated[
+        int | None,
+        typer.Option(
+            "--nproc-per-node", "--nproc_per_node", min=1, metavar="N", help="Ranks per node, as for torchrun."
+        ),
+    ] = None,
+    nodes: Annotated[int | None, typer.Option("--nnodes", min=1, metavar="N", help="Nodes, as for torchrun.")] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as with python -m.")] = False,
+    standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
+    wire: Annotated[
+        list[str] | None,
+        typer.Option("--wire", metavar="OP=CODEC", help="Encode an operation, such as all_gather=int8; repeatable."),
+    ] = None,
+    loss_pattern: Annotated[
+        str | None,
+        typer.Option("--loss-pattern", metavar="REGEX", help="Find losses in the output with its first group."),
+    ] = None,
+    out: OUT = None,
+    changes: SET = None,
+    engine: ENGINE = None,
+    ray_address: RAY = None,
+    quiet: QUIET = False,
+    as_json: JSON = False,
+) -> dict[str, Any]:
+    """Run a torch.distributed script under a simulated network.
+
+    Replaces torchrun. The script trains for real, every collective is counted, and the run folder works with retime,
+    report and compare.
+    """
+    from simdist.commands.launch_command import count_workers, parse_wire, run_launch
+    from simdist.scenario.launch_settings import configure_launch
+    from simdist.scenario.overrides import parse_set
+
+    workers, per_node = count_workers(workers, per_node, nodes, standalone)
+    section = {
+        "script": script,
+        "args": args or [],
+        "module": module,
+        "workers_per_node": per_node,
+        "wire": parse_wire(wire or []),
+        "loss_pattern": loss_pattern,
+    }
+    settings = configure_launch(section, workers, parse_set(collect_overrides(changes, engine)))
+    return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json)

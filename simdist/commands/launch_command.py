@@ -1,0 +1,88 @@
+"""``simdist launch``: its torchrun-style options, and the summary that it prints."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError, format_command
+from simdist.machine.terminal import print_notice
+from simdist.runs.launch.driver import launch_script
+from simdist.scenario.launch_settings import LaunchSettings
+from simdist.units import format_rate, format_size, format_time
+
+#: Number of kinds of communication that the summary lists.
+_MAX_LISTED = 5
+
+
+def count_workers(
+    workers: int | None, per_node: int | None, nodes: int | None, standalone: bool
+) -> tuple[int, int | None]:
+    """Return the number of ranks, and of ranks per node if there are several nodes.
+
+    Raises:
+        InputError: if the options give no number of ranks, or contradict each other.
+    """
+    if standalone and (nodes or 1) > 1:
+        raise InputError(f"--standalone: got it with --nnodes {nodes}; expected one node")
+    if workers is None:
+        if per_node is None:
+            raise InputError(
+                "--workers: got no number of ranks; expected, for example, `simdist launch --workers 8 train.py`"
+            )
+        workers = per_node * (nodes or 1)
+    per_node = per_node or workers // (nodes or 1)
+    if per_node * (nodes or workers // max(1, per_node)) != workers:
+        raise InputError(f"--workers: got {workers}; expected the product of --nproc-per-node and --nnodes")
+    return workers, None if per_node == workers else per_node
+
+
+def parse_wire(texts: Sequence[str]) -> dict[str, str]:
+    """Parse ``OP=CODEC`` options; raise InputError for any other form."""
+    for text in texts:
+        if "=" not in text:
+            raise InputError(f"--wire: got {text!r}; expected OP=CODEC, such as all_gather=int8")
+    return {op.strip(): codec.strip() for op, _, codec in (text.partition("=") for text in texts)}
+
+
+def run_launch(
+    settings: LaunchSettings, out: Path | None, ray_address: str | None, *, quiet: bool, as_json: bool
+) -> dict[str, Any]:
+    """Launch the script, print the answer, and return the ``--json`` result."""
+    # With --json, standard output must hold nothing else.
+    folder = launch_script(settings, out, ray_address=ray_address, stdout=2 if as_json else None, log=print_notice)
+    summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+    if not quiet:
+        print("\n" + describe_launch(summary, settings))
+        retime = format_command("retime", folder, "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
+        print(f"`{retime}` tries other networks")
+    print(f"Run folder: {folder}")
+    return {"folder": str(folder), **summary}
+
+
+def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str:
+    """Return the step time, the communication that dominates it, and a table of the rest."""
+    seconds, kinds = summary["step_seconds"], summary["communication"]
+    where = f"{settings.workers} workers at {format_rate(settings.network.bandwidth)}"
+    lines = [f"A step takes {format_time(seconds)} on {where}."]
+    if kinds and seconds:
+        first = kinds[0]
+        share = min(1.0, first["seconds_per_step"] / seconds)
+        lines[0] += f" The longest transfer is {first['op']} ({first['purpose']}), in flight for {share:.0%} of it."
+        rows = [("per step", "calls", "sent per worker", "in flight")]
+        rows += [
+            (
+                f"{kind['op']} ({kind['purpose']})",
+                f"{kind['calls_per_worker_per_step']:.3g}",
+                format_size(kind["sent_bytes_per_worker_per_step"]),
+                format_time(kind["seconds_per_step"]),
+            )
+            for kind in kinds[:_MAX_LISTED]
+        ]
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        lines += ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in rows]
+    loss = "" if summary["final_train_loss"] is None else f", final loss {summary['final_train_loss']:.4g}"
+    lines.append(f"{summary['steps']} steps in {format_time(summary['simulated_seconds'])} of simulated time{loss}")
+    return "\n".join(lines)

@@ -1,0 +1,89 @@
+"""The results of a script's collectives, and the checks that all ranks of a group asked for the same one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import reduce
+
+import torch
+from torch import Tensor
+
+from simdist.engines.collective_ops import pairwise_sum
+from simdist.launcher.protocol import Call
+from simdist.launcher.wire import run_encoded
+
+_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+def describe_call(call: Call) -> str:
+    """Return a call's operation, size, options and place in the script, for an error message."""
+    size = "" if call.op == "barrier" else f" of {sum(call.inputs) or sum(call.outputs)} {call.dtype}"
+    options = [call.detail] if call.detail else []
+    if call.op in ("broadcast", "reduce", "gather", "scatter"):
+        options.append(f"root {call.members[call.peer or 0]}")
+    return f"{call.op}{size}{''.join(f', {option}' for option in options)} at {call.site}"
+
+
+def calls_agree(first: Call, second: Call, i: int, j: int) -> bool:
+    """Return whether the calls of the group ranks ``i`` and ``j`` can be parts of one collective."""
+    if (first.op, first.dtype, first.peer, first.detail) != (second.op, second.dtype, second.peer, second.detail):
+        return False
+    if first.op == "all_to_all":
+        return first.inputs[j] == second.outputs[i] and second.inputs[i] == first.outputs[j]
+    if first.op in ("gather", "scatter"):
+        if first.peer not in (i, j):
+            return True
+        root, other, place = (first, second, j) if first.peer == i else (second, first, i)
+        return (root.outputs[place],) == other.inputs if root.op == "gather" else (root.inputs[place],) == other.outputs
+    if first.op == "all_gather":
+        return first.outputs == second.outputs
+    if first.op == "broadcast":
+        return (first.inputs or first.outputs) == (second.inputs or second.outputs)
+    return first.inputs == second.inputs
+
+
+def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, number: int) -> Sequence[Tensor | None]:
+    """Return the flat output of each rank, or None if it has none. No output shares memory with an input.
+
+    Args:
+        calls, inputs: Each rank's call and flat input, in group order.
+        number: The collective's position among those of its group.
+    """
+    call, size = calls[0], len(calls)
+    op, root = call.op, call.peer or 0
+    if call.codec is not None:
+        inputs = [inputs[root]] * size if op == "broadcast" else inputs
+        outputs = run_encoded(op, call.codec, inputs, root, call.detail == "AVG", seed, number)
+        return [x.flatten() if one.outputs else None for one, x in zip(calls, outputs, strict=True)]
+    if op == "all_to_all":
+        parts = [x.split(list(one.inputs)) for one, x in zip(calls, inputs, strict=True)]
+        return [torch.cat([sent[rank] for sent in parts]) for rank in range(size)]
+    if op == "barrier":
+        return [None] * size
+    if op in ("all_gather", "gather"):
+        whole = torch.cat(list(inputs))
+    else:
+        whole = inputs[root].clone() if op in ("broadcast", "scatter") else _reduce(inputs, call.detail)
+    if op in ("reduce_scatter", "scatter"):
+        return whole.split(list(calls[root].inputs))
+    return [whole if one.outputs else None for one in calls]
+
+
+def _reduce(inputs: Sequence[Tensor], reduction: str) -> Tensor:
+    """Combine the ranks' tensors in a fixed order. Sums of 16-bit floats are accumulated in float32."""
+    if len(inputs) == 1:
+        return inputs[0].clone()
+    if reduction in _REDUCTIONS:
+        return reduce(_REDUCTIONS[reduction], inputs)
+    dtype = inputs[0].dtype
+    total = pairwise_sum([x.float() for x in inputs] if dtype.is_floating_point and dtype.itemsize < 4 else inputs)
+    if reduction == "AVG":
+        total = total.div_(len(inputs), rounding_mode=None if total.is_floating_point() else "trunc")
+    return total.to(dtype)

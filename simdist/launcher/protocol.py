@@ -1,0 +1,110 @@
+"""The messages between ranks, the hub and the driver. This module does not import PyTorch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from simdist.communication.descriptors import StepOps
+
+#: The operations that ``--wire`` can encode.
+ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
+
+
+@dataclass(frozen=True)
+class ScriptSpec:
+    """What every rank runs, and how it is recorded. The fields mirror ``LaunchSettings``.
+
+    Attributes:
+        flops_per_second: The simulated device's speed, to convert measured seconds to FLOPs; None to count FLOPs.
+    """
+
+    script: str
+    args: tuple[str, ...]
+    workers: int
+    module: bool = False
+    directory: str = "."
+    workers_per_node: int | None = None
+    seed: int = 0
+    threads: int = 1
+    wire: dict[str, str] = field(default_factory=dict)
+    wire_min_elements: int = 0
+    loss_pattern: str | None = None
+    flops_per_second: float | None = None
+
+
+class Call(NamedTuple):
+    """One rank's part of a collective or message. Its input and later its output lie in the rank's arena.
+
+    Attributes:
+        number: Identifies the call among those of its rank.
+        group: The process group's name, which is the same on all its ranks.
+        members: The group's global ranks, in group order.
+        dtype: Name of the torch dtype of the input and the output.
+        inputs: Number of elements of each part of the input, which is stored as their concatenation.
+        outputs: The same for the output.
+        peer: The group rank of the root, or of the other end of a message. None receives from any rank.
+        detail: The reduction of a collective, or the tag of a message.
+        codec: The codec that the hub applies, if any.
+        offset: Position of the data in the arena, in bytes.
+        site: The script's line that made the call, for error messages.
+    """
+
+    number: int
+    op: str
+    group: str
+    members: tuple[int, ...]
+    dtype: str
+    inputs: tuple[int, ...]
+    outputs: tuple[int, ...]
+    peer: int | None = 0
+    detail: str = ""
+    codec: str | None = None
+    offset: int = 0
+    site: str = ""
+
+
+class Wait(NamedTuple):
+    """Blocks a rank until the output of its call ``number`` is in its arena. The reply is a message's source."""
+
+    number: int
+
+
+class StoreRequest(NamedTuple):
+    """An operation on the key-value store that replaces torchrun's. ``get`` blocks until the key exists."""
+
+    action: str
+    key: str
+    values: tuple[Any, ...] = ()
+
+
+class StepRecord(NamedTuple):
+    """One step of one rank.
+
+    Attributes:
+        structure: Identifies the step's operations among those that the rank has sent.
+        waves: Those operations, or None if an earlier record with this ``structure`` carried them.
+        trains: False for what a script does after its last step.
+    """
+
+    rank: int
+    structure: int
+    waves: StepOps | None
+    metrics: dict[str, float]
+    trains: bool = True
+
+
+class Exit(NamedTuple):
+    """A rank's last message: why it failed, if it did, remarks on its recording, and its peak memory in bytes."""
+
+    error: str | None
+    notes: tuple[str, ...] = ()
+    peak_rss: int = 0
+
+
+class Outcome(NamedTuple):
+    """The hub's last message to the driver, with the fields of :class:`Exit` for the whole run."""
+
+    error: str | None
+    notes: tuple[str, ...] = ()
+    peak_rss: int = 0

@@ -1,0 +1,1 @@
+"""The code that runs inside each rank's process, beside the script."""

@@ -1,0 +1,66 @@
+"""Attribution of a collective to a purpose and a place in the script, from the Python call stack."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+_LIBRARIES = tuple(f"{folder}{os.sep}" for folder in (Path(torch.__file__).parent, Path(__file__).parents[2]))
+
+#: The purpose of the calls under a function whose file and name contain these parts. Earlier rows take precedence.
+_PURPOSES = (
+    ("distributed/checkpoint/", "", "checkpoint"),
+    ("/fsdp/", "unshard", "param_gather"),
+    ("/fsdp/", "post_backward", "grad_reduce"),
+    ("nn/utils/clip_grad", "", "grad_clip"),
+    ("distributed/distributed_c10d", "object", "objects"),
+    ("distributed/pipelining/", "_batch_p2p", "activations"),
+    ("distributed/tensor/", "", "redistribute"),
+    ("nn/parallel/distributed", "", "ddp_sync"),
+    ("distributed/utils", "", "ddp_sync"),
+)
+
+
+class CallSite(NamedTuple):
+    """Where a call comes from.
+
+    Attributes:
+        purpose, tensor: The ledger's columns. The tensor is an FSDP unit or, as that is all that is known, the line.
+        line: The innermost line outside of torch and simdist, as ``train.py:12``.
+    """
+
+    purpose: str
+    tensor: str
+    line: str
+
+
+def find_call_site(phase: str) -> CallSite:
+    """Describe the current call. ``phase`` is ``forward``, ``backward`` or ``optimizer``."""
+    frame, line, unit, best = sys._getframe(1), "", None, len(_PURPOSES)
+    while frame.f_back is not None:
+        code = frame.f_code
+        row, is_library = _classify(code.co_filename, code.co_name)
+        best = min(best, row)
+        if unit is None and code.co_name in ("unshard", "post_backward") and is_library:
+            unit = getattr(frame.f_locals.get("self"), "_module_fqn", None) or "root"
+        if not (line or is_library):
+            line = f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
+        frame = frame.f_back
+    if phase == "optimizer":
+        return CallSite("optimizer", line, line)
+    default = "grad_reduce" if phase == "backward" else "script"
+    return CallSite(_PURPOSES[best][2] if best < len(_PURPOSES) else default, unit or line, line)
+
+
+@lru_cache(maxsize=4096)
+def _classify(file: str, function: str) -> tuple[int, bool]:
+    """Return the first matching row of the table, or its length, and whether the code is torch's or simdist's."""
+    if not (file.startswith(_LIBRARIES) or file.endswith("contextlib.py")):
+        return len(_PURPOSES), False
+    rows = (row for row, (path, name, _) in enumerate(_PURPOSES) if path in file and name in function)
+    return next(rows, len(_PURPOSES)), True

@@ -1,0 +1,40 @@
+"""The state that the parts of one rank share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from simdist.launcher.protocol import Call, ScriptSpec
+from simdist.launcher.rank.compute_meters import ComputeMeter
+from simdist.launcher.rank.connection import HubConnection
+from simdist.launcher.rank.recorder import Lane, Recorder
+
+
+@dataclass(eq=False)
+class RankContext:
+    """One rank's settings, connection and recording.
+
+    Attributes:
+        unfetched: The posted calls whose outputs have not been fetched, oldest first, by the function that does so.
+        backward_streams: The streams of the futures created in this backward pass, which DDP waits for at its end.
+        before_message: Called before a message of a pipeline schedule is recorded.
+        groups: The members of every process group created so far.
+    """
+
+    spec: ScriptSpec
+    rank: int
+    hub: HubConnection
+    meter: ComputeMeter
+    recorder: Recorder
+    unfetched: dict[Callable[[], None], Call] = field(default_factory=dict)
+    backward_streams: list[Lane] = field(default_factory=list)
+    before_message: Callable[[], None] = lambda: None
+    groups: list[tuple[int, ...]] = field(default_factory=list)
+
+    def synchronize(self, device: object = None) -> None:
+        """Finish all work of the device, including collectives that the script has not waited for."""
+        for fetch, call in list(self.unfetched.items()):
+            if call.op != "receive":
+                fetch()
+        self.recorder.block_host()

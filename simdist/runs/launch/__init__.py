@@ -1,0 +1,1 @@
+"""The driver of ``simdist launch``, which simulates the time of what the ranks record and writes the run folder."""

@@ -1,0 +1,112 @@
+"""The rows, ledger and trace of a launched script, built from the steps that its ranks record."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from simdist.communication.descriptors import StepOps, StreamOp
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger
+from simdist.engines.event.step_replay import StepReplay
+from simdist.launcher.protocol import StepRecord
+from simdist.runs.event.accounting import StepAccounting
+from simdist.runs.timing_builders import build_step_simulator, build_timeline
+from simdist.scenario.timing_config import Conditions
+
+
+class LaunchRecord:
+    """Simulates the time of the ranks' steps as they arrive, with the loop that ``simdist retime`` uses.
+
+    Args:
+        add_row: Called with each row of ``steps.parquet``.
+
+    Attributes:
+        log: The operations of all ranks.
+        step_counts: The number of steps in the log, by rank.
+    """
+
+    def __init__(self, conditions: Conditions, add_row: Callable[[dict[str, Any]], None]) -> None:
+        workers, timeline = conditions.workers, build_timeline(conditions)
+        self.simulator = build_step_simulator(conditions)
+        self.log, self.ledger = EventLog(workers), Ledger(conditions.mesh.shape, self.simulator.plans)
+        self.accounting = StepAccounting(self.ledger, timeline, workers, self._complete_row)
+        self.step_counts = [0] * workers
+        self._replay, self._add_row = StepReplay(timeline, self.accounting, self.log), add_row
+        self._structures: dict[tuple[int, int], list[int]] = {}
+        #: Each rank's latest step. It is held back, because what follows the last step is counted with it.
+        self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
+        self._sent, self._start = 0, time.monotonic()
+
+    @property
+    def wall_seconds(self) -> float:
+        return time.monotonic() - self._start
+
+    def add(self, record: StepRecord) -> None:
+        """Take in one rank's step, and simulate all steps that are now complete."""
+        rank, key = record.rank, (record.rank, record.structure)
+        if record.waves is not None:
+            self._structures[key] = self._intern(record.waves)
+        waves, metrics = self._structures[key], record.metrics
+        if not record.trains and rank in self._latest:
+            earlier, earlier_metrics = self._latest.pop(rank)
+            waves, metrics = (
+                [*earlier, *self._intern(join_streams(self._look_up(earlier), self._look_up(waves)))],
+                metrics | earlier_metrics,
+            )
+        self._commit(rank)
+        self._latest[rank] = waves, metrics
+        self._replay.run()
+
+    def finish(self, complete: bool) -> None:
+        """Simulate the remaining steps. If the run is not ``complete``, keep those that all ranks have finished.
+
+        Raises:
+            DeadlockError: If the ranks would wait for each other on the simulated network.
+        """
+        for rank in list(self._latest):
+            self._commit(rank)
+        if complete:
+            self.log.ended.update(range(len(self.step_counts)))
+            self._replay.run()
+        else:
+            self.accounting.last_step = min(self.step_counts)
+            self._replay.run_incomplete_steps()
+
+    def _intern(self, waves: StepOps) -> list[int]:
+        return list(map(self.log.intern_wave, waves))
+
+    def _look_up(self, indices: list[int]) -> StepOps:
+        return tuple(self.log.waves[index] for index in indices)
+
+    def _commit(self, rank: int) -> None:
+        if (latest := self._latest.pop(rank, None)) is not None:
+            self.step_counts[rank] += 1
+            # A report is filed under the number of waves before it, so even an empty step needs one.
+            self.log.wave_indices[rank].extend(latest[0] or self._intern(((StreamOp(),),)))
+            self.log.add_reports(rank, [(self.step_counts[rank], latest[1])])
+
+    def _complete_row(self, sent: int, row: dict[str, Any]) -> None:
+        self._sent += sent
+        per_worker = sent / len(self.step_counts)
+        self._add_row(
+            {
+                **row,
+                "sent_bytes_total": self._sent,
+                "sent_bytes_per_worker": per_worker,
+                "wall_seconds": self.wall_seconds,
+            }
+        )
+
+
+def join_streams(first: StepOps, second: StepOps) -> StepOps:
+    """Return the waves that continue ``first`` with ``second`` in one step, after all streams of ``first``."""
+    if not second:
+        return ()
+    waves: list[Any] = [(StreamOp(lane="own", after=tuple(range(1, len(first) + 1))),)]
+    for distance, (*ops, place) in enumerate(second, 1):
+        assert isinstance(place, StreamOp)
+        waves.append((*ops, place if place.after else replace(place, after=(distance,))))
+    return tuple(waves)

@@ -1,0 +1,134 @@
+"""The settings of ``simdist launch``, which take the place of a scenario. This module does not import PyTorch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import Field, field_validator, model_validator
+
+from simdist.engines.settings import EngineSettings
+from simdist.files.yaml_io import dump_yaml
+from simdist.launcher.protocol import ENCODED_OPS
+from simdist.scenario.names import FolderName, Label
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting
+from simdist.scenario.validation_errors import validate_settings
+from simdist.settings import NonNegativeInt, PositiveInt, Settings
+
+
+class ScriptSettings(Settings):
+    """The ``torch.distributed`` script that ``simdist launch`` runs, and how it is observed.
+
+    Attributes:
+        script: path of the Python file, or the name of a module.
+        args: the script's command-line arguments.
+        module: whether ``script`` names a module, as with ``python -m``.
+        directory: the script's working directory.
+        workers_per_node: the value of ``LOCAL_WORLD_SIZE``; null puts all ranks on one node. It affects only the
+            environment variables, and the ``network`` decides which ranks share a link.
+        wire: the codec for each operation that is to be encoded: all_reduce, all_gather, reduce_scatter, all_to_all,
+            broadcast or send. It applies to floating-point tensors, and not to reductions other than sums and means.
+        wire_min_elements: tensors with fewer elements per rank, such as losses and norms, are never encoded.
+        loss_pattern: a regular expression that finds losses in the script's output. Its first group is the training
+            loss, unless it has named groups such as ``loss`` and ``val_loss``.
+        compute: where compute time comes from: ``flops`` counts them and divides by the speed of ``compute.device``;
+            ``measured`` takes the CPU time of each rank's main thread, which is not reproducible.
+    """
+
+    script: str
+    args: tuple[str, ...] = ()
+    module: bool = False
+    directory: str = "."
+    workers_per_node: PositiveInt | None = None
+    wire: dict[str, str] = Field(default_factory=dict)
+    wire_min_elements: NonNegativeInt = 256
+    loss_pattern: str | None = None
+    compute: Literal["flops", "measured"] = "flops"
+
+    @field_validator("wire")
+    @classmethod
+    def _check_wire(cls, value: dict[str, str]) -> dict[str, str]:
+        for op in value:
+            if op not in ENCODED_OPS:
+                raise ValueError(f"got the operation {op!r}; expected one of {', '.join(ENCODED_OPS)}")
+        if not value:
+            return value
+        from simdist.codecs.config import get_cached_codec  # Imported lazily: it loads torch.
+
+        for codec in value.values():
+            get_cached_codec(codec)
+        return value
+
+    @field_validator("loss_pattern")
+    @classmethod
+    def _check_pattern(cls, value: str | None) -> str | None:
+        try:
+            if value is None or re.compile(value).groups:
+                return value
+        except re.error as error:
+            raise ValueError(f"got {value!r} ({error}); expected a regular expression") from None
+        raise ValueError(f"got {value!r}; expected a group around the number, as in 'loss ([0-9.]+)'")
+
+
+class LaunchSettings(Conditions):
+    """The configuration of a launched script, as stored in its ``scenario.yaml``. ``mesh.replicas`` counts its ranks.
+
+    Attributes:
+        name: name of the run and of its folder under ``runs/``.
+        label: name of the method in tables and figures.
+        seed: seeds each rank's global random generators differently, until the script seeds them itself.
+        launch: the script and how it is observed.
+        overlap: the policy for overlapping communication with computation.
+        engine: where the ranks run: ``inline`` on this machine, or on ``ray``.
+    """
+
+    name: FolderName = "launch"
+    label: Label | None = None
+    seed: NonNegativeInt = 0
+    launch: ScriptSettings
+    overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("streams"))
+    engine: EngineSettings = Field(default_factory=EngineSettings)
+
+    @model_validator(mode="after")
+    def _check_sections(self) -> LaunchSettings:
+        if self.mesh.model_copy(update={"workers": None}) != MeshSettings(replicas=self.mesh.replicas):
+            raise ValueError(
+                "mesh: got more than replicas; expected only the number of ranks: the script forms its mesh"
+            )
+        if self.workers % (per_node := self.launch.workers_per_node or 1):
+            raise ValueError(
+                f"launch.workers_per_node: got {per_node}; expected a divisor of the {self.workers} workers"
+            )
+        engine: dict[str, Any] = self.engine.model_dump(exclude_defaults=True, exclude=_ENGINE_KEYS)
+        for key, value in ({"name": "stacked"} if self.engine.name == "stacked" else engine).items():
+            raise ValueError(
+                f"engine.{key}: got {value!r}, which does not apply to a launched script; expected the name "
+                "'inline' or 'ray', and at most threads, actors, workers_per_actor and ports"
+            )
+        return self
+
+    def to_yaml(self) -> str:
+        """Return the contents of ``scenario.yaml``."""
+        data = self.to_dict()
+        return dump_yaml({key: data[key] for key in ("name", "label", "seed", "launch", *data)})
+
+
+_ENGINE_KEYS = {"name", "threads", "actors", "workers_per_actor", "ports"}
+
+
+def configure_launch(section: Mapping[str, Any], workers: int, changes: Mapping[str, Any]) -> LaunchSettings:
+    """Return the settings that run a script from the current directory, with overrides by dotted key.
+
+    Args:
+        section: the fields of :class:`ScriptSettings`.
+
+    Raises:
+        InputError: if a key is unknown or a value is invalid.
+    """
+    script = section["script"] if section.get("module") else Path(section["script"]).stem
+    name = re.sub(r"[^\w.+-]+", "-", script).strip(".-") or "launch"
+    data = {"name": name, "launch": {"directory": str(Path.cwd()), **section}, "mesh": {"replicas": workers}}
+    return override(validate_settings(LaunchSettings, data), changes)
