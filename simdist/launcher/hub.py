@@ -56,6 +56,7 @@ class Hub:
         self._store: dict[str, bytes] = {}
         self._exits: dict[int, Exit] = {}
         self._mismatches: list[str] = []
+        self._encoded: set[str] = set()
 
     def handle(self, rank: int, message: Any, data: Tensor | None = None) -> None:
         """Process a rank's message. ``data`` is a call's flat input, which must stay valid until the call finishes."""
@@ -90,11 +91,14 @@ class Hub:
         if unread := sum(len(queue) for channels in self._messages for queue in channels.values()):
             notes[f"{unread} messages were sent but never received"] = None
         error = "; ".join(problems[:_MAX_LISTED]) + ("; ..." if len(problems) > _MAX_LISTED else "")
-        return Outcome(error or None, tuple(notes), max((exit.peak_rss for exit in exits.values()), default=0))
+        peak_rss = max((exit.peak_rss for exit in exits.values()), default=0)
+        return Outcome(error or None, tuple(notes), peak_rss, frozenset(self._encoded))
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def _post(self, rank: int, call: Call, data: Tensor) -> None:
+        if call.codec is not None:
+            self._encoded.add(call.op)
         if call.op == "send":
             target = call.members[call.peer or 0]
             self._messages[target][call.group, call.detail, rank].append((call, data.clone()))

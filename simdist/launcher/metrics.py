@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import SupportsFloat
 
+from simdist.errors import InputError
+from simdist.launcher.protocol import RESERVED_COLUMNS
+
 #: Receives the metrics and whether they end the step. It is set only inside a launched rank.
 sinks: list[Callable[[Mapping[str, SupportsFloat], bool], None]] = []
 
@@ -25,7 +28,12 @@ def log(
         val_loss: The validation loss.
         end_step: Whether this call ends the step. Steps otherwise follow the optimizer's.
         metrics: Further columns.
+
+    Raises:
+        InputError: If a metric has the name of a column that simdist fills, such as ``step``.
     """
+    if reserved := sorted(RESERVED_COLUMNS & metrics.keys()):
+        raise InputError(f"simdist.log: got {reserved[0]}=, a column that simdist fills; expected another name")
     given = {"train_loss": loss, "val_loss": val_loss, **metrics}
     for sink in sinks:
         sink({name: value for name, value in given.items() if value is not None}, end_step)

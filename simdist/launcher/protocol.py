@@ -9,6 +9,11 @@ from simdist.communication.descriptors import StepOps
 
 #: The operations that ``--wire`` can encode.
 ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
+#: The columns of ``steps.parquet`` that simdist fills, and that a script therefore cannot log.
+RESERVED_COLUMNS = frozenset(
+    {"step", "sent_bytes_total", "sent_bytes_per_worker"}
+    | {f"{kind}_seconds" for kind in ("simulated", "compute", "exposed_comm", "hidden_comm", "wall")}
+)
 
 
 @dataclass(frozen=True)
@@ -45,7 +50,7 @@ class Call(NamedTuple):
         outputs: The same for the output.
         peer: The group rank of the root, or of the other end of a message. None receives from any rank.
         detail: The reduction of a collective, or the tag of a message.
-        codec: The codec that the hub applies, if any.
+        codec: The codec, if any. The hub applies that of a collective, and the sender that of a message.
         offset: Position of the data in the arena, in bytes.
         site: The script's line that made the call, for error messages.
     """
@@ -103,8 +108,13 @@ class Exit(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The hub's last message to the driver, with the fields of :class:`Exit` for the whole run."""
+    """The hub's last message to the driver, with the fields of :class:`Exit` for the whole run.
+
+    Attributes:
+        encoded: The operations to which a codec was applied.
+    """
 
     error: str | None
     notes: tuple[str, ...] = ()
     peak_rss: int = 0
+    encoded: frozenset[str] = frozenset()

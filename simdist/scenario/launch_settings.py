@@ -11,7 +11,7 @@ from pydantic import Field, field_validator, model_validator
 
 from simdist.engines.settings import EngineSettings
 from simdist.files.yaml_io import dump_yaml
-from simdist.launcher.protocol import ENCODED_OPS
+from simdist.launcher.protocol import ENCODED_OPS, RESERVED_COLUMNS
 from simdist.scenario.names import FolderName, Label
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting
@@ -65,12 +65,17 @@ class ScriptSettings(Settings):
     @field_validator("loss_pattern")
     @classmethod
     def _check_pattern(cls, value: str | None) -> str | None:
+        if value is None:
+            return value
         try:
-            if value is None or re.compile(value).groups:
-                return value
+            pattern = re.compile(value)
         except re.error as error:
             raise ValueError(f"got {value!r} ({error}); expected a regular expression") from None
-        raise ValueError(f"got {value!r}; expected a group around the number, as in 'loss ([0-9.]+)'")
+        if not pattern.groups:
+            raise ValueError(f"got {value!r}; expected a group around the number, as in 'loss ([0-9.]+)'")
+        if reserved := sorted(RESERVED_COLUMNS & pattern.groupindex.keys()):
+            raise ValueError(f"got the group {reserved[0]!r}, a column that simdist fills; expected another name")
+        return value
 
 
 class LaunchSettings(Conditions):

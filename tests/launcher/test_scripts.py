@@ -33,6 +33,7 @@ def sum_bytes(ledger, **columns):
 def collectives(tmp_path_factory):
     folder = tmp_path_factory.mktemp("collectives")
     options = ["--nnodes=2", "--nproc-per-node=2", "--wire=all_gather=int8", "--wire=all_reduce=bf16"]
+    options += ["--wire=send=int4"]
     options += [f"--set={key}={json.dumps(value)}" for key, value in {**NETWORK, **DEVICE}.items()]
     options += [r"--loss-pattern=loss=(?P<loss>\d), val=(?P<val_loss>\S+)", f"--out={folder / 'run'}"]
     with pytest.raises(SystemExit) as ended:
@@ -63,6 +64,9 @@ class TestCollectives:
         assert 1e-3 < row.reduce_error < 0.05
         assert sum_bytes(ledger, step=8, op="all_reduce") == 2 * 3 * 2048
         assert 3 * 4096 < sum_bytes(ledger, step=8, op="all_gather") < 1.1 * 3 * 4096
+
+    def test_a_codec_that_encodes_nothing_is_reported(self, collectives):
+        assert [note.split()[1] for note in collectives.summary["notes"]] == ["send=int4"]
 
     def test_an_asynchronous_collective_overlaps_with_the_next_step(self, collectives):
         seconds = collectives.steps.simulated_seconds.diff()
@@ -171,6 +175,7 @@ def test_a_failure_names_the_ranks_keeps_the_steps_and_leaves_no_process(kind, p
         ({"wire": {"all_gather": "int9"}}, r"launch\.wire: .*int9"),
         ({"loss_pattern": "loss"}, r"launch\.loss_pattern: got 'loss'"),
         ({"loss_pattern": "(loss"}, r"launch\.loss_pattern: got '\(loss'"),
+        ({"loss_pattern": r"(?P<step>\d+) (?P<loss>.*)"}, r"launch\.loss_pattern: .*'step'"),
         ({"settings": {"mesh.shards": 2}}, "mesh"),
         ({"settings": {"engine.name": "stacked"}}, r"engine\.name: got 'stacked'"),
         ({"settings": {"launch.workers_per_node": 3}}, r"launch\.workers_per_node: got 3"),
@@ -185,3 +190,5 @@ def test_bad_input_is_rejected_before_anything_runs(changes, pattern, tmp_path):
 
 def test_log_does_nothing_outside_a_launch():
     assert simdist.log(loss=object(), end_step=True) is None
+    with pytest.raises(InputError, match="step="):
+        simdist.log(loss=1.0, step=3)

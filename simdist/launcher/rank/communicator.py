@@ -99,7 +99,17 @@ class Communicator:
                 self._sent += 1
                 op, x = encode_send(op, codec, x, context.spec.seed, context.rank, self._sent)
             call = Call(
-                0, "send", self._axis, self._members, _name(dtype), (x.numel(),), (), peer, str(tag), site=site.line
+                0,
+                "send",
+                self._axis,
+                self._members,
+                _name(dtype),
+                (x.numel(),),
+                (),
+                peer,
+                str(tag),
+                codec,
+                site=site.line,
             )
             transfer = Transfer(context, context.hub.post(call, [x]), ())
         if peer != self._place:

@@ -68,7 +68,7 @@ def launch_script(
             outcome = outcome._replace(error=str(error))
         if status != "done":
             record.finish(complete=False)
-        notes = [*outcome.notes, *(_review(record, recorder.steps, settings) if status == "done" else ())]
+        notes = [*outcome.notes, *(_review(record, recorder.steps, settings, outcome) if status == "done" else ())]
         _save(recorder, record, settings, {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes})
     for note in notes:
         log(note)
@@ -108,9 +108,14 @@ def _hash_script(spec: ScriptSpec) -> str | None:
         raise InputError(f"got the script {spec.script!r} ({error.strerror}); expected a Python file") from None
 
 
-def _review(record: LaunchRecord, rows: list[dict[str, Any]], settings: LaunchSettings) -> list[str]:
-    """Return remarks on what the script did not report."""
-    notes = []
+def _review(record: LaunchRecord, rows: list[dict[str, Any]], settings: LaunchSettings, outcome: Outcome) -> list[str]:
+    """Return remarks on what the script did not report, and on codecs that had nothing to encode."""
+    notes = [
+        f"--wire {op}={codec} had no effect: the script made no such call with at least "
+        f"{settings.launch.wire_min_elements} floating-point elements (launch.wire_min_elements)"
+        for op, codec in settings.launch.wire.items()
+        if op not in outcome.encoded
+    ]
     if len(set(record.step_counts)) > 1:
         notes.append(
             f"ranks ran between {min(record.step_counts)} and {max(record.step_counts)} steps, so only the total time "
