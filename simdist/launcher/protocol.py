@@ -35,6 +35,7 @@ class ScriptSpec:
     wire: dict[str, str] = field(default_factory=dict)
     wire_min_elements: int = 0
     loss_pattern: str | None = None
+    cuda_available: bool = True
     flops_per_second: float | None = None
 
 

@@ -34,6 +34,8 @@ class ScriptSettings(Settings):
         wire_min_elements: tensors with fewer elements per rank, such as losses and norms, are never encoded.
         loss_pattern: a regular expression that finds losses in the script's output. Its first group is the training
             loss, unless it has named groups such as ``loss`` and ``val_loss``.
+        cuda_available: what ``torch.cuda.is_available()`` tells the script, which runs on the CPU either way. With
+            false, a script that has a CPU fallback takes it.
         compute: where compute time comes from: ``flops`` counts them and divides by the speed of ``compute.device``;
             ``measured`` takes the CPU time of each rank's main thread, which is not reproducible.
     """
@@ -46,6 +48,7 @@ class ScriptSettings(Settings):
     wire: dict[str, str] = Field(default_factory=dict)
     wire_min_elements: NonNegativeInt = 256
     loss_pattern: str | None = None
+    cuda_available: bool = True
     compute: Literal["flops", "measured"] = "flops"
 
     @field_validator("wire")

@@ -22,6 +22,7 @@ from simdist.launcher.protocol import Exit, ScriptSpec
 from simdist.launcher.rank.compute_meters import FlopMeter, ThreadTimeMeter
 from simdist.launcher.rank.connection import HubConnection
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_shim import explain_gpu_failure, install_cuda_shim
 from simdist.launcher.rank.loss_pattern import LossReader
 from simdist.launcher.rank.recorder import Recorder
 from simdist.launcher.rank.steps import StepTracker
@@ -36,6 +37,7 @@ def run_rank(spec: ScriptSpec, rank: int, connection: Connection, arena: Arena) 
     try:
         _set_environment(spec, rank)
         notes = install_hooks(context)
+        install_cuda_shim(context, notes)
         steps.install()
         metrics.sinks.append(steps.log)
         if spec.loss_pattern is not None:
@@ -104,4 +106,5 @@ def _report_exception(failure: BaseException, rank: int) -> str:
     lines = "".join(traceback.format_exception(type(failure), failure, frames)).splitlines()
     sys.stderr.write("".join(f"[rank{rank}]: {line}\n" for line in lines))
     first_line = str(failure).strip().partition("\n")[0]
-    return f"raised {type(failure).__name__}: {first_line}"
+    advice = explain_gpu_failure(failure)
+    return f"raised {type(failure).__name__}: {first_line}" + (f"\n{advice}" if advice else "")

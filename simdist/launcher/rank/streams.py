@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar
@@ -56,9 +57,15 @@ class Event:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._entries: frozenset[Entry] = frozenset()
+        self._wall_seconds = 0.0
 
     def record(self, stream: Stream | None = None) -> None:
         self._entries = Stream.recorder.mark(stream and stream.lane)
+        self._wall_seconds = time.perf_counter()
+
+    def elapsed_time(self, end_event: Event) -> float:
+        """Return the wall milliseconds between two records. Simulated time exists only after a step has ended."""
+        return (end_event._wall_seconds - self._wall_seconds) * 1e3
 
     def wait(self, stream: Stream | None = None) -> None:
         Stream.recorder.wait(self._entries, stream and stream.lane)
@@ -84,6 +91,12 @@ def get_current_stream(device: Any = None) -> Stream:
     stream = Stream()
     stream.lane = Stream.recorder.current
     return stream
+
+
+def set_current_stream(stream: Stream) -> None:
+    """Make ``stream`` the current one from now on."""
+    Stream.recorder.flush()
+    Stream.active, Stream.recorder.current = stream, stream.lane
 
 
 @contextmanager

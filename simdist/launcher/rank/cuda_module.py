@@ -1,0 +1,136 @@
+"""The functions of ``torch.cuda`` and ``torch.accelerator`` on a rank without a GPU."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+import torch
+
+from simdist.errors import ProgramError
+from simdist.launcher.rank import streams
+from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_device import CudaDevice, DeviceProperties
+from simdist.launcher.rank.cuda_dtensor import ShardedRandomState
+from simdist.launcher.rank.cuda_patches import choose_by_caller
+
+#: Counters of device memory, of which none is ever allocated.
+_MEMORY_COUNTERS = ("memory_allocated", "max_memory_allocated", "memory_reserved", "max_memory_reserved")
+#: Functions that manage the caching allocator, the driver or a profiler, and have no effect on results.
+_HOUSEKEEPING = (
+    *("empty_cache", "empty_host_cache", "ipc_collect", "set_per_process_memory_fraction", "set_sync_debug_mode"),
+    *("reset_peak_memory_stats", "reset_accumulated_memory_stats", "reset_max_memory_allocated"),
+    *("reset_max_memory_cached", "_record_memory_history", "_set_allocator_settings"),
+)
+
+
+def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: ShardedRandomState) -> None:
+    """Replace each function in all the modules of ``torch.cuda`` and ``torch.accelerator`` that have it."""
+    functions = {
+        **_build_queries(device, context.spec.cuda_available),
+        **_build_random_functions(sharded),
+        **_build_memory_functions(),
+        "Stream": streams.Stream,
+        "Event": streams.Event,
+        "current_stream": streams.get_current_stream,
+        "default_stream": lambda device=None, stream=streams.get_current_stream(): stream,
+        "set_stream": streams.set_current_stream,
+        **dict.fromkeys(("stream", "StreamContext"), streams.use_stream),
+        "synchronize": context.synchronize,
+        "is_current_stream_capturing": lambda: False,
+        **dict.fromkeys(("graph_pool_handle", "make_graphed_callables"), _reject_graph),
+        "_lazy_init": _reject_device_access,
+    }
+    cuda, accelerator = torch.cuda, torch.accelerator
+    for module in (cuda, cuda.random, cuda.memory, cuda.graphs, accelerator, accelerator.memory):
+        vars(module).update({name: value for name, value in functions.items() if name in vars(module)})
+    for graph in (cuda.CUDAGraph, cuda.graph, getattr(accelerator, "Graph", cuda.CUDAGraph)):
+        graph.__new__ = _reject_graph  # type: ignore[method-assign]  # they remain classes, for annotations
+    vars(cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop", "range_start", "range_end", "mark"), _ignore))
+    vars(cuda.profiler).update(start=_ignore, stop=_ignore)
+    # With a CUDA build of torch, this would choose the GPU for default meshes and barriers.
+    torch._C._get_accelerator = lambda check=False: torch.device("cpu")  # type: ignore[misc]
+
+
+def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:
+    """Return the functions that describe and select devices. They tell torch's own code that there is no GPU."""
+    properties = DeviceProperties()
+
+    @contextmanager
+    def use_device(device: Any) -> Iterator[None]:
+        previous = state.index
+        state.select(device)
+        try:
+            yield
+        finally:
+            state.index = previous
+
+    accelerator = torch.device("cuda") if available else None
+    return {
+        "is_available": choose_by_caller(lambda: available, lambda: False),
+        "is_initialized": choose_by_caller(lambda: state.used, lambda: False),
+        "device_count": choose_by_caller(lambda: state.count * available, lambda: 0),
+        "current_accelerator": choose_by_caller(lambda check_available=False: accelerator, _ignore),
+        "init": state.use,
+        **dict.fromkeys(("set_device", "set_device_index", "set_device_idx"), state.select),
+        **dict.fromkeys(("current_device", "current_device_index", "current_device_idx"), lambda: state.index),
+        **dict.fromkeys(("device", "device_index"), _as_class(use_device)),
+        "device_of": _as_class(lambda x: use_device(None)),
+        "get_device_properties": lambda device=None: properties,
+        "get_device_name": lambda device=None: properties.name,
+        "get_device_capability": lambda device=None: (properties.major, properties.minor),
+        **dict.fromkeys(("is_bf16_supported", "is_tf32_supported"), lambda including_emulation=True: available),
+    }
+
+
+def _as_class(create: Callable[..., Any]) -> type:
+    """Return a class whose call is that of ``create``, because torch passes these names to ``isinstance``."""
+    return type("device", (), {"__new__": lambda cls, *args, **kwargs: create(*args, **kwargs)})
+
+
+def _build_random_functions(sharded: ShardedRandomState) -> dict[str, Any]:
+    """Return the functions of CUDA's generator, which is the CPU's because that fills all tensors."""
+    generator = torch.default_generator
+
+    def manual_seed(seed: int) -> None:
+        generator.manual_seed(int(seed))
+        sharded.reseed(seed)
+
+    return {
+        **dict.fromkeys(("manual_seed", "manual_seed_all"), manual_seed),
+        **dict.fromkeys(("seed", "seed_all"), lambda: manual_seed(generator.seed())),
+        "initial_seed": generator.initial_seed,
+        "get_rng_state": lambda device="cuda": generator.get_state(),
+        "get_rng_state_all": lambda: [generator.get_state()],
+        "set_rng_state": lambda new_state, device="cuda": torch.set_rng_state(new_state),
+        "set_rng_state_all": lambda new_states: torch.set_rng_state(next(iter(new_states))),
+        "default_generators": defaultdict(lambda: generator),
+    }
+
+
+def _build_memory_functions() -> dict[str, Any]:
+    total = DeviceProperties.total_memory
+    return {
+        **dict.fromkeys(_MEMORY_COUNTERS, lambda *args, **kwargs: 0),
+        **dict.fromkeys(_HOUSEKEEPING, _ignore),
+        **dict.fromkeys(("mem_get_info", "get_memory_info"), lambda *args, **kwargs: (total, total)),
+        "memory_stats": lambda *args, **kwargs: defaultdict(int),
+        "memory_summary": lambda *args, **kwargs: "simdist launch allocates no device memory",
+    }
+
+
+def _ignore(*args: Any, **kwargs: Any) -> None:
+    return None
+
+
+def _reject_graph(*args: Any, **kwargs: Any) -> NoReturn:
+    raise ProgramError(
+        "CUDA graphs need a GPU, and simdist launch runs on the CPU; turn them off in the script. The simulated time "
+        "includes no kernel launch overhead, so it already reflects their benefit"
+    )
+
+
+def _reject_device_access() -> NoReturn:
+    raise ProgramError("this call needs a real CUDA device")

@@ -1,0 +1,139 @@
+"""The shim that runs a script for CUDA and NCCL on the CPU.
+
+The script is told that CUDA is available, so that it takes the same branches as on a cluster. Wherever it passes a
+CUDA device to torch, torch receives the CPU. Torch's own code is told that there is no GPU, and tensors report the CPU
+as their device, so both torch and libraries that check ``is_cuda`` choose their portable implementations.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from simdist.launcher.rank import streams
+from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_device import CudaDevice, create_device, is_cuda
+from simdist.launcher.rank.cuda_dtensor import ShardedRandomState, emulate_cuda_meshes
+from simdist.launcher.rank.cuda_module import replace_cuda_module
+from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, make_class_proxy, rewrite_arguments
+from simdist.launcher.rank.cuda_tensors import redirect_tensors
+
+_NOTE = (
+    "the script uses CUDA or NCCL, and ran on the CPU instead: random numbers and rounding differ from a GPU's, and "
+    "its own timers and memory statistics do not describe the simulated cluster"
+)
+_KERNEL_ADVICE = (
+    "simdist launch runs on the CPU, where Triton kernels, CUDA extensions and other code that needs a GPU cannot run. "
+    "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false"
+)
+_KERNEL_PACKAGES = ("triton", "flash_attn", "flash_attn_interface", "apex", "transformer_engine", "cupy", "cutlass")
+#: Messages of missing drivers and toolkits, and of operators that have no CPU kernel or check their tensors' device.
+_KERNEL_FAILURE = re.compile(
+    r"real CUDA device|CUDA_HOME|nvcc|libcud|NVIDIA driver|with CUDA enabled|from the 'CPU' backend|is_cuda"
+    r"|(must be|expected|requires?|only (supports?|works?))\b.*\b(CUDA|GPU)\b",
+    re.IGNORECASE,
+)
+
+
+def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
+    """Patch torch in this process. If the script turns out to use CUDA, a remark is appended to ``notes``."""
+    device, sharded = CudaDevice(context), ShardedRandomState()
+    device.on_first_use += [lambda: notes.append(_NOTE), lambda: emulate_cuda_meshes(sharded), _replace_device_classes]
+    replace_cuda_module(context, device, sharded)
+    redirect_tensors(device)
+    _redirect_distributed(device, context.spec.cuda_available)
+    _redirect_mixed_precision(device)
+
+
+def explain_gpu_failure(failure: BaseException) -> str | None:
+    """Return advice if the script failed in code that needs a GPU.
+
+    Such code is not rejected when it is imported, because many scripts import it and then use a fallback.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(failure.__traceback__)]
+    modules = [frame.f_globals.get("__name__") for frame in frames]
+    modules += [failure.name] if isinstance(failure, ImportError) else []
+    text = f"{failure}\n{traceback.extract_tb(failure.__traceback__)[-1].line}"
+    in_kernel = any(str(name).partition(".")[0] in _KERNEL_PACKAGES for name in modules)
+    return _KERNEL_ADVICE if in_kernel or _KERNEL_FAILURE.search(text) else None
+
+
+def _replace_device_classes() -> None:
+    """Replace the classes that need an accelerator, and let optimizers be ``capturable`` on the CPU."""
+    vars(torch)["device"] = make_class_proxy(torch.device, create_device)
+    for name, recording in (("Stream", streams.Stream), ("Event", streams.Event)):
+        original = getattr(torch, name)
+        setattr(torch, name, make_class_proxy(original, choose_by_caller(recording, original)))
+    for name, module in list(sys.modules.items()):
+        if name.startswith("torch.optim.") and "_get_capturable_supported_devices" in vars(module):
+            vars(module)["_get_capturable_supported_devices"] = lambda supports_xla=True: ["cpu"]
+
+
+def _redirect_distributed(device: CudaDevice, available: bool) -> None:
+    def choose_backend(arguments: dict[str, Any]) -> None:
+        if is_cuda(arguments["device_id"]):
+            device.select(arguments["device_id"])
+            arguments.update(backend=arguments["backend"] or "nccl", device_id=None)
+        if "nccl" in str(arguments["backend"]).lower():
+            device.use()
+
+    def drop_devices(arguments: dict[str, Any]) -> None:
+        arguments.update(device_ids=None, output_device=None)
+
+    def translate_mesh(arguments: dict[str, Any]) -> None:
+        arguments["device_type"] = device.translate_type(arguments["device_type"])
+
+    rewrite_arguments(c10d, "init_process_group", choose_backend)
+    rewrite_arguments(torch.nn.parallel.DistributedDataParallel, "__init__", drop_devices)
+    rewrite_arguments(dist.DeviceMesh, "__init__", translate_mesh)
+    vars(c10d)["default_pg_nccl_timeout"] = c10d.default_pg_timeout  # a CPU build has none, and warns
+    vars(dist).update(init_process_group=c10d.init_process_group)
+    vars(dist).update(is_nccl_available=choose_by_caller(lambda: available, c10d.is_nccl_available))
+    if not hasattr(dist, "ProcessGroupNCCL"):  # its options tune NCCL's kernels
+        options = {"Options": lambda *args, **kwargs: SimpleNamespace(config=SimpleNamespace(), **kwargs)}
+        vars(dist)["ProcessGroupNCCL"] = type("ProcessGroupNCCL", (), options)
+
+
+def _redirect_mixed_precision(device: CudaDevice) -> None:
+    is_enabled, get_dtype = torch.is_autocast_enabled, torch.get_autocast_dtype
+
+    def get_cuda_dtype() -> torch.dtype:
+        return get_dtype("cpu" if is_enabled("cpu") else "cuda")
+
+    def translate_autocast(arguments: dict[str, Any]) -> None:
+        # Libraries disable CUDA's autocast whatever the device, which is no use of CUDA.
+        if arguments["device_type"] == "cuda" and (device.used or arguments["enabled"]):
+            dtype = arguments["dtype"] or get_cuda_dtype()
+            enabled = arguments["enabled"] and dtype in (torch.bfloat16, torch.float16)
+            arguments.update(device_type=device.translate_type("cuda"), dtype=dtype, enabled=enabled)
+
+    def translate_scaler(arguments: dict[str, Any]) -> None:
+        if arguments["enabled"]:
+            arguments["device"] = device.translate_type(arguments["device"])
+
+    def translate_decorator(arguments: dict[str, Any]) -> None:
+        if arguments["device_type"] == "cuda":
+            arguments["device_type"] = "cpu"
+
+    def is_autocast_enabled(device_type: str = "cuda") -> bool:
+        return is_enabled("cpu" if device_type == "cuda" and device.used else device_type)
+
+    def get_autocast_dtype(device_type: str) -> torch.dtype:
+        return get_cuda_dtype() if device_type == "cuda" and device.used else get_dtype(device_type)
+
+    rewrite_arguments(torch.autocast, "__init__", translate_autocast)
+    rewrite_arguments(torch.GradScaler, "__init__", translate_scaler)
+    for name in ("custom_fwd", "custom_bwd"):
+        rewrite_arguments(torch.amp, name, translate_decorator)
+    vars(torch).update(
+        is_autocast_enabled=BuiltinProxy(is_enabled, is_autocast_enabled),
+        get_autocast_dtype=BuiltinProxy(get_dtype, get_autocast_dtype),
+        get_autocast_gpu_dtype=BuiltinProxy(torch.get_autocast_gpu_dtype, get_cuda_dtype),
+    )

@@ -1,0 +1,211 @@
+"""Runs each check of the CUDA shim on 4 ranks, and writes its traceback or null to ``FOLDER/<rank>.json``."""
+
+import io
+import json
+import os
+import pickle
+import sys
+import threading
+import traceback
+import warnings
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.utils.checkpoint import checkpoint
+
+import simdist
+from simdist.errors import ProgramError
+
+RANK, LOCAL_RANK = int(os.environ["RANK"]), int(os.environ["LOCAL_RANK"])
+DEVICE = torch.device("cuda", LOCAL_RANK)
+
+
+def gather(x):
+    parts = [torch.empty_like(x) for _ in range(4)]
+    dist.all_gather(parts, x)
+    return parts
+
+
+def raises(kind, function, *args):
+    try:
+        function(*args)
+    except kind:
+        return True
+    return False
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+
+
+def check_process_group():
+    assert torch.cuda.is_available() and dist.is_nccl_available() and not torch.cuda.is_initialized()
+    dist.init_process_group("nccl", device_id=DEVICE)
+    assert dist.get_backend() == dist.get_backend(dist.new_group(backend="nccl")) == "nccl"
+    dist.barrier(device_ids=[LOCAL_RANK])
+    dist.all_reduce(x := torch.ones(2, device=DEVICE), dist.ReduceOp.AVG)
+    dist.broadcast_object_list(objects := [RANK], device=DEVICE)
+    assert x.tolist() == [1, 1] and objects == [0]
+
+
+def check_devices():
+    torch.cuda.set_device(f"cuda:{LOCAL_RANK}")
+    with torch.cuda.device(1 - LOCAL_RANK):
+        assert torch.cuda.current_device() == 1 - LOCAL_RANK
+    assert torch.cuda.current_device() == torch.accelerator.current_device_index() == LOCAL_RANK
+    assert torch.cuda.device_count() == torch.accelerator.device_count() == 2
+    assert raises(RuntimeError, torch.cuda.set_device, 2)
+    assert torch.device(LOCAL_RANK) == DEVICE and isinstance(DEVICE, torch.device)
+    assert pickle.loads(pickle.dumps(DEVICE)) == DEVICE
+    assert dist.get_default_backend_for_device(torch.accelerator.current_accelerator()) == "nccl"
+    torch.cuda.reset_peak_memory_stats()
+    assert torch.cuda.max_memory_allocated() == torch.cuda.memory_stats()["num_ooms"] == 0
+    assert torch.cuda.mem_get_info()[0] == torch.cuda.get_device_properties(DEVICE).total_memory > 0
+
+
+def check_placement():
+    x = torch.ones(2)
+    for where in (DEVICE, "cuda", f"cuda:{LOCAL_RANK}", LOCAL_RANK):
+        made = [x.to(where), x.to(device=where), x.cuda(where), x.new_ones(2, device=where)]
+        made += [torch.ones(2, device=where), torch.ones_like(x, device=where), torch.tensor([1.0, 1], device=where)]
+        assert all(torch.equal(x, y) for y in made)
+        assert x.to(where, torch.half).dtype == build_model().to(where, torch.half)[0].weight.dtype == torch.half
+    with torch.device("meta"):
+        model = nn.Linear(2, 2)
+    assert model.weight.is_meta and not model.to_empty(device="cuda").cuda().weight.is_meta
+    with DEVICE:
+        assert torch.ones(2).sum() == 2
+    made = []
+    (thread := threading.Thread(target=lambda: made.append(torch.ones(2, device="cuda")))).start()
+    thread.join()
+    torch.save((x, DEVICE), file := io.BytesIO())
+    for where in ("cuda", DEVICE, {"cpu": "cuda:1"}, lambda storage, _: storage.cuda(0)):
+        assert torch.equal(torch.load(io.BytesIO(file.getvalue()), map_location=where)[0], made[0])
+    assert torch.equal(next(iter(torch.utils.data.DataLoader(x, 2, pin_memory=True))), x)
+
+
+def check_copies():
+    x = torch.zeros(2, device=DEVICE)
+    copies = [x.cpu(), x.to("cpu"), x.to(torch.device("cpu")), x.pin_memory()]
+    assert x.to(DEVICE) is x and x.to(x.device) is x and copies[0].cpu() is copies[0]
+    for staged in (copies[0], torch.zeros(2, pin_memory=True)):
+        staged.to(DEVICE, non_blocking=True).add_(1)
+        copies.append(staged)
+    x += 1
+    assert not any(copy.any() for copy in copies)
+
+
+def check_torchscript():
+    def fill(x: torch.Tensor, device: torch.device):
+        return torch.ones(2, device=torch.device("cpu")) + x.to(device)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        assert torch.jit.script(fill)(torch.ones(2), torch.device("cpu")).tolist() == [2, 2]
+
+
+def check_random_numbers():
+    torch.cuda.manual_seed_all(3)
+    state, first = torch.cuda.get_rng_state(), torch.rand(4, device="cuda")
+    torch.cuda.set_rng_state(state)
+    with torch.random.fork_rng(devices=[LOCAL_RANK]):
+        torch.rand(1)
+    assert torch.equal(torch.rand(4, device="cuda"), first)
+    generator = torch.Generator(device=DEVICE).manual_seed(3)
+    assert isinstance(generator, torch.Generator)
+    assert torch.equal(torch.rand(4, device="cuda", generator=generator), first)
+
+
+def check_streams():
+    side, start, end = torch.cuda.Stream(), torch.cuda.Event(enable_timing=True), torch.Event(enable_timing=True)
+    start.record()
+    with torch.cuda.stream(side), torch.cuda.nvtx.range("side"):
+        assert torch.cuda.current_stream() is side is not torch.cuda.default_stream()
+        torch.ones(2, device="cuda").record_stream(side)
+    torch.cuda.set_stream(side)
+    assert torch.accelerator.current_stream() is side
+    torch.cuda.set_stream(torch.cuda.default_stream())
+    end.record()
+    torch.cuda.synchronize()
+    assert start.elapsed_time(end) == -end.elapsed_time(start) != 0
+
+
+def check_mixed_precision():
+    model = nn.parallel.DistributedDataParallel(build_model().cuda(), [LOCAL_RANK], output_device=LOCAL_RANK)
+    x = torch.full((2, 8), RANK / 4, device=DEVICE)
+    with torch.autocast("cuda", torch.bfloat16), torch.no_grad():
+        assert model(x).dtype == torch.get_autocast_dtype("cuda") == torch.bfloat16 and torch.is_autocast_enabled()
+        with torch.autocast("cuda", enabled=False):
+            assert model(x).dtype == torch.float32
+    for options in ({"fused": True}, {"capturable": True}):
+        optimizer, scaler = torch.optim.AdamW(model.parameters(), **options), torch.amp.GradScaler(init_scale=4.0)
+        before = model.module[0].weight.detach().cpu()
+        with torch.autocast("cuda"):
+            y = checkpoint(model.module, x, use_reentrant=False) + model(x)
+        scaler.scale(y.float().mean()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        assert y.dtype == torch.half and scaler.get_scale() == 4
+        weights = gather(model.module[0].weight.data)
+        assert all(torch.equal(weight, weights[0]) and not torch.equal(weight, before) for weight in weights)
+
+
+def check_fsdp2():
+    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    policy = MixedPrecisionPolicy(torch.bfloat16)
+    for options in ({}, {"mesh": mesh, "mp_policy": policy}, {"offload_policy": CPUOffloadPolicy()}):
+        model, reference = fully_shard(build_model().cuda(), **options), build_model()
+        for each in (model, reference):
+            each(torch.ones(2, 8, device=DEVICE)).sum().backward()
+        torch.testing.assert_close(model[0].weight.grad.full_tensor(), reference[0].weight.grad, atol=0.05, rtol=0.05)
+
+
+def check_sharded_random_numbers():
+    mesh = init_device_mesh("cuda", (2, 2))
+    x = distribute_tensor(torch.ones(64, 4), mesh, [Replicate(), Shard(0)])
+    torch.manual_seed(RANK)
+    for _ in range(2):
+        previous = x.to_local().clone()
+        parts = gather(x.normal_().to_local())
+        assert torch.equal(parts[0], parts[2]) and torch.equal(parts[1], parts[3])
+        assert not torch.equal(parts[0], parts[1]) and not torch.equal(parts[RANK], previous)
+    y = checkpoint(nn.functional.dropout, x.requires_grad_(), use_reentrant=False)
+    y.backward(torch.ones_like(y))
+    assert torch.equal(x.grad.to_local() == 0, y.to_local() == 0)
+
+
+def check_resharding():
+    whole = torch.arange(64.0).view(8, 8)
+    x = distribute_tensor(whole, init_device_mesh("cuda", (4,)), [Shard(0)], src_data_rank=None)
+    simdist.log(end_step=True)
+    assert torch.equal(x.redistribute(placements=[Shard(1)]).to_local(), whole.chunk(4, 1)[RANK])
+    simdist.log(end_step=True, loss=-1)
+
+
+def check_pipeline():
+    stage = PipelineStage(model := build_model().to(DEVICE), RANK, 4, DEVICE)
+    schedule, x = ScheduleGPipe(stage, 4, loss_fn=nn.functional.mse_loss), torch.ones(4, 8, device=DEVICE)
+    schedule.step(*[x] * (RANK == 0), target=x if RANK == 3 else None)
+    assert model[0].weight.grad.any()
+
+
+def check_graphs():
+    assert raises(ProgramError, torch.cuda.CUDAGraph) and raises(ProgramError, torch.cuda.graph, None)
+    assert raises(ProgramError, torch.cuda.make_graphed_callables, build_model(), ())
+
+
+warnings.simplefilter("error")
+outcomes = {}
+for name, check in [item for item in globals().items() if item[0].startswith("check_")]:
+    try:
+        outcomes[name.removeprefix("check_")] = check()
+    except Exception:
+        outcomes[name.removeprefix("check_")] = traceback.format_exc()
+Path(sys.argv[1], f"{RANK}.json").write_text(json.dumps(outcomes))
