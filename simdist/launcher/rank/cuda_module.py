@@ -28,6 +28,7 @@ _HOUSEKEEPING = (
 
 def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: ShardedRandomState) -> None:
     """Replace each function in all the modules of ``torch.cuda`` and ``torch.accelerator`` that have it."""
+    default_stream = streams.get_current_stream()
     functions = {
         **_build_queries(device, context.spec.cuda_available),
         **_build_random_functions(sharded),
@@ -35,7 +36,7 @@ def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: Shard
         "Stream": streams.Stream,
         "Event": streams.Event,
         "current_stream": streams.get_current_stream,
-        "default_stream": lambda device=None, stream=streams.get_current_stream(): stream,
+        "default_stream": lambda device=None: default_stream,
         "set_stream": streams.set_current_stream,
         **dict.fromkeys(("stream", "StreamContext"), streams.use_stream),
         "synchronize": context.synchronize,

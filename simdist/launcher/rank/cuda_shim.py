@@ -29,6 +29,7 @@ _NOTE = (
     "the script uses CUDA or NCCL, and ran on the CPU instead: random numbers and rounding differ from a GPU's, and "
     "its own timers and memory statistics do not describe the simulated cluster"
 )
+_FLEX_NOTE = "FlexAttention ran unfused, so its compute time includes masked blocks and float32 scores"
 _KERNEL_ADVICE = (
     "simdist launch runs on the CPU, where Triton kernels, CUDA extensions and other code that needs a GPU cannot run. "
     "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false"
@@ -46,6 +47,7 @@ def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
     """Patch torch in this process. If the script turns out to use CUDA, a remark is appended to ``notes``."""
     device, sharded = CudaDevice(context), ShardedRandomState()
     device.on_first_use += [lambda: notes.append(_NOTE), lambda: emulate_cuda_meshes(sharded), _replace_device_classes]
+    device.on_first_use.append(lambda: _unfuse_flex_attention(notes))
     replace_cuda_module(context, device, sharded)
     redirect_tensors(device)
     _redirect_distributed(device, context.spec.cuda_available)
@@ -74,6 +76,24 @@ def _replace_device_classes() -> None:
     for name, module in list(sys.modules.items()):
         if name.startswith("torch.optim.") and "_get_capturable_supported_devices" in vars(module):
             vars(module)["_get_capturable_supported_devices"] = lambda supports_xla=True: ["cpu"]
+
+
+def _unfuse_flex_attention(notes: list[str]) -> None:
+    """Run FlexAttention as torch's reference formula, because its CPU kernel has no backward pass."""
+    from torch._higher_order_ops.flex_attention import math_attention
+    from torch.nn.attention import flex_attention
+
+    def attend(*args: Any) -> Any:
+        if _FLEX_NOTE not in notes:
+            notes.append(_FLEX_NOTE)
+        return math_attention(*args)
+
+    def hide_device(arguments: dict[str, Any]) -> None:  # on the CPU it would refuse to return the logsumexp
+        arguments.update({name: arguments[name].to("meta") for name in ("query", "key", "value")})
+
+    rewrite_arguments(flex_attention, "_apply_kernel_options", hide_device)
+    vars(flex_attention).update(flex_attention_hop=attend, _validate_device=lambda query, key, value: None)
+    vars(flex_attention).get("_WARNINGS_SHOWN", set()).add("flex_attention_performance")
 
 
 def _redirect_distributed(device: CudaDevice, available: bool) -> None:

@@ -68,7 +68,10 @@ def _redirect_factories(device: CudaDevice) -> None:
         return create
 
     # This call also fills torch's cache with the originals, which are what its default-device mode receives.
-    names = [*(function.__name__.removeprefix("fft_") for function in _device._device_constructors()), *_OTHER_FACTORIES]
+    names = [
+        *(function.__name__.removeprefix("fft_") for function in _device._device_constructors()),
+        *_OTHER_FACTORIES,
+    ]
     for name in names:
         owner = next(module for module in (torch, torch.fft, torch.nested) if name in vars(module))
         setattr(owner, name, BuiltinProxy(original := getattr(owner, name), wrap(original)))

@@ -17,6 +17,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.nn.attention.flex_attention import create_block_mask, flex_attention
 from torch.utils.checkpoint import checkpoint
 
 import simdist
@@ -181,12 +182,12 @@ def check_sharded_random_numbers():
     assert torch.equal(x.grad.to_local() == 0, y.to_local() == 0)
 
 
-def check_resharding():
-    whole = torch.arange(64.0).view(8, 8)
-    x = distribute_tensor(whole, init_device_mesh("cuda", (4,)), [Shard(0)], src_data_rank=None)
-    simdist.log(end_step=True)
-    assert torch.equal(x.redistribute(placements=[Shard(1)]).to_local(), whole.chunk(4, 1)[RANK])
-    simdist.log(end_step=True, loss=-1)
+def check_flex_attention():
+    x = torch.randn(1, 2, 8, 16, device=DEVICE, requires_grad=True)
+    mask = create_block_mask(lambda batch, head, query, key: query >= key, None, None, 8, 8, device=DEVICE)
+    flexible = torch.compile(flex_attention)(x, x, x, block_mask=mask)
+    plain = nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True)
+    torch.testing.assert_close(*[(y, torch.autograd.grad(y.square().sum(), x)) for y in (flexible, plain)], atol=1e-4, rtol=0)
 
 
 def check_pipeline():
@@ -199,6 +200,14 @@ def check_pipeline():
 def check_graphs():
     assert raises(ProgramError, torch.cuda.CUDAGraph) and raises(ProgramError, torch.cuda.graph, None)
     assert raises(ProgramError, torch.cuda.make_graphed_callables, build_model(), ())
+
+
+def check_resharding():
+    whole = torch.arange(64.0).view(8, 8)
+    x = distribute_tensor(whole, init_device_mesh("cuda", (4,)), [Shard(0)], src_data_rank=None)
+    simdist.log(end_step=True)
+    assert torch.equal(x.redistribute(placements=[Shard(1)]).to_local(), whole.chunk(4, 1)[RANK])
+    simdist.log(end_step=True, loss=-1)
 
 
 warnings.simplefilter("error")
