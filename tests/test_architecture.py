@@ -127,6 +127,7 @@ WALL_TIME = (
     "simdist/runs/launch/record.py",
     "simdist/launcher/host.py",
     "simdist/launcher/rank/compute_meters.py",
+    "simdist/launcher/rank/streams.py",
     "simdist/ray/*.py",
     "simdist/engines/ipc/rendezvous.py",
     "simdist/commands/watch_command.py",
