@@ -30,9 +30,15 @@ class ComputeMeter(ABC):
     Attributes:
         purpose: The phase that is running: ``forward``, ``backward`` or ``optimizer``.
         method: The name of the optimizer that is running.
+        compresses: Whether a DDP communication hook is running, whose work is not part of the backward pass.
     """
 
-    purpose, method = "forward", ""
+    purpose, method, compresses = "forward", "", False
+
+    @property
+    def recorded_purpose(self) -> str:
+        """The purpose of the computation that is running, as a scenario would record it."""
+        return "grad_reduce" if self.compresses else self.purpose
 
     @abstractmethod
     def start(self, on_read: Callable[[], None]) -> None:
@@ -74,9 +80,8 @@ class ThreadTimeMeter(ComputeMeter):
     def take(self) -> list[ComputeOp]:
         with self.pause():
             seconds, self._seconds = self._seconds, 0.0
-        return (
-            [ComputeOp(seconds * self._rate, 0.0, self.purpose, what="measured", method=self.method)] if seconds else []
-        )
+        op = ComputeOp(seconds * self._rate, 0.0, self.recorded_purpose, what="measured", method=self.method)
+        return [op] if seconds else []
 
     @contextmanager
     def pause(self) -> Iterator[None]:
@@ -103,12 +108,12 @@ class FlopMeter(ComputeMeter):
         self._mode.__enter__()  # type: ignore[no-untyped-call]  # it stays active until the process exits
 
     def take(self) -> list[ComputeOp]:
-        counts, purpose, method = self._mode.flops, self.purpose, self.method
+        counts, purpose, method = self._mode.flops, self.recorded_purpose, self.method
         if not (counts or self._update_bytes):
             return []
         ops = []
         for (factorizes, dtype), flops in counts.items():
-            work = "training" if purpose != "optimizer" else "factorisation" if factorizes else "products"
+            work = "training" if purpose in ("forward", "backward") else "factorisation" if factorizes else "products"
             ops.append(ComputeOp(flops, 0.0, purpose, "", purpose, work, to_matmul_dtype(dtype), method=method))
         if self._update_bytes:
             ops.append(ComputeOp(0.0, self._update_bytes, purpose, "", "update", "elementwise", "", 1, method))

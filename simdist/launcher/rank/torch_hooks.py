@@ -27,6 +27,7 @@ def install_hooks(context: RankContext) -> list[str]:
     _replace_groups(context)
     _replace_streams(context)
     _watch_backward(context)
+    _watch_ddp_hooks(context)
     if tuple(map(int, torch.__version__.split(".")[:2])) in SUPPORTED_TORCH:
         return []
     tested = ", ".join(f"{major}.{minor}" for major, minor in SUPPORTED_TORCH)
@@ -93,3 +94,22 @@ def _watch_backward(context: RankContext) -> None:
                 recorder.wait(context.backward_streams.pop().frontier)
 
     torch.autograd._engine_run_backward = record_backward
+
+
+def _watch_ddp_hooks(context: RankContext) -> None:
+    hooks: Any = dist
+    register = hooks._register_comm_hook
+
+    def register_watched(reducer: Any, state: Any, hook: Any) -> None:
+        def run_hook(state: Any, bucket: Any) -> Any:
+            context.recorder.flush()
+            context.meter.compresses = True
+            try:
+                return hook(state, bucket)
+            finally:
+                context.recorder.flush()
+                context.meter.compresses = False
+
+        register(reducer, state, run_hook)
+
+    hooks._register_comm_hook = register_watched
