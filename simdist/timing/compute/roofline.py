@@ -107,7 +107,9 @@ class ComputeModel:
         return seconds
 
     def check_same_passes(self, step: StepOps, known: tuple[ComputeOp, ...]) -> tuple[ComputeOp, ...]:
-        """Check that ``step`` has the same forward and backward operations as earlier steps (``known``).
+        """Check that the forward and backward passes of ``step`` do the same work as those of earlier ones (``known``).
+
+        Only the totals per pass and unit count, because a launched script's passes are cut wherever it communicates.
 
         Returns:
             The step's forward and backward operations, or ``known`` if it has none.
@@ -116,10 +118,11 @@ class ComputeModel:
             InputError: if they differ and measured times (``compute.profile``) are used, which describe one fixed step.
         """
         passes = tuple(op for wave in step for op in wave if isinstance(op, ComputeOp) and op.purpose in PASSES)
-        if self.profile is not None and passes and known and passes != known:
+        if self.profile is not None and passes and known and _sum_work(passes) != _sum_work(known):
             raise InputError(
-                f"{self.source}: got times for one fixed step, but the schedule's steps or workers run different "
-                "passes; expected compute.profile: null"
+                f"{self.source}: got times for one fixed step, but steps or workers run different passes "
+                f"({_describe_work(known)} in one, {_describe_work(passes)} in another); expected compute.profile: "
+                "null, or the same work in every step, without evaluation and without launch.compute: measured"
             )
         return passes or known
 
@@ -139,10 +142,31 @@ def check_units(profile: Profile, units: Iterable[str], source: str) -> None:
     known = sorted(units)
     for purpose, unit in profile:
         if purpose in PASSES and unit is not None and unit not in known:
+            if known == [""]:
+                raise InputError(
+                    f"{source}, {purpose}.{unit}: got a time per unit, but the passes of a launched script have no "
+                    f"units; expected one total, as in `{purpose}: 5ms`"
+                )
             raise InputError(
                 f"{source}, {purpose}.{unit}: got a unit that is not in this model; expected one of "
                 f"{', '.join(known)}.{suggest(unit, known)}"
             )
+
+
+def _sum_work(passes: Iterable[ComputeOp]) -> dict[tuple[str, str], tuple[float, float]]:
+    """Return the total FLOPs and bytes of memory traffic by (pass, FSDP unit)."""
+    groups: dict[tuple[str, str], list[ComputeOp]] = {}
+    for op in passes:
+        groups.setdefault((op.purpose, op.tensor), []).append(op)
+    return {
+        key: (math.fsum(op.flops for op in ops), math.fsum(op.memory_bytes for op in ops))
+        for key, ops in groups.items()
+    }
+
+
+def _describe_work(passes: tuple[ComputeOp, ...]) -> str:
+    totals = (f"{math.fsum(op.flops for op in passes if op.purpose == name):.0f} {name}" for name in PASSES)
+    return f"{' and '.join(totals)} FLOPs"
 
 
 def _profile_key(op: ComputeOp, profile: Profile) -> tuple[str, str | None] | None:

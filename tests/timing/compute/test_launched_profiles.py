@@ -1,0 +1,35 @@
+"""Compute profiles for launched scripts, whose passes have no units and are cut wherever the script communicates."""
+
+from __future__ import annotations
+
+import pytest
+
+from simdist.communication.descriptors import ComputeOp, StepOps, StreamOp
+from simdist.errors import InputError
+from simdist.timing.compute.roofline import ComputeModel
+
+MODEL = ComputeModel(1e9, (1.0,), profile={("forward", None): 1.0, ("backward", None): 4.0}, source="times.yaml")
+
+
+def build_step(forward: list[float], backward: list[float]) -> StepOps:
+    passes = [("forward", forward), ("backward", backward)]
+    return tuple((ComputeOp(flops, purpose=purpose), StreamOp()) for purpose, parts in passes for flops in parts)
+
+
+def test_steps_may_cut_their_passes_differently() -> None:
+    first, later = build_step([100], [200]), build_step([100], [50, 150])
+    assert MODEL.check_same_passes(later, MODEL.check_same_passes(first, ()))
+    assert list(MODEL.step_seconds(later).values()) == pytest.approx([1.0, 1.0, 3.0])
+
+
+@pytest.mark.parametrize(("forward", "backward"), [([100, 100], [200]), ([200], [100]), ([100], [])])
+def test_steps_with_other_totals_are_rejected(forward: list[float], backward: list[float]) -> None:
+    known = MODEL.check_same_passes(build_step([100], [200]), ())
+    with pytest.raises(InputError, match=rf"times.yaml.*100 forward.*{sum(forward)} forward.*compute.profile"):
+        MODEL.check_same_passes(build_step(forward, backward), known)
+
+
+def test_times_per_unit_are_rejected() -> None:
+    model = ComputeModel(1e9, (1.0,), profile={("forward", "blocks.0"): 1.0})
+    with pytest.raises(InputError, match=r"forward\.blocks\.0.*total"):
+        model.step_seconds(build_step([100], [200]))
