@@ -31,6 +31,7 @@ KNOWN = {
         "500",
     ): "5 ms long; the per-message overhead includes call startup",
     ("training", "step", "4", "fsdp", "500"): "CPU-bound: gloo's per-byte cost is not in the compute profile",
+    ("launched", "step", "4", "fsdp", "500"): "the same case, predicted by simdist launch from the same profile",
 }
 Case = tuple[str, str, str, str, str]
 
@@ -44,7 +45,7 @@ def main() -> int:
             return done.returncode
         # far_links has its own list of known exceptions.
         missed = missed or (part == "far_links" and done.returncode == 1)
-    found = {**_collectives(), **_steps()}
+    found = {**_collectives(), **_steps("training"), **_steps("launched")}
     beyond = {case: error for case, error in found.items() if abs(error) > WORST}
     print(f"\n== worst cases: {len(beyond)} of {len(found)} beyond {WORST:.0%} ==")
     for case, error in sorted(beyond.items(), key=lambda item: -abs(item[1])):
@@ -67,10 +68,10 @@ def _collectives() -> dict[Case, float]:
         }
 
 
-def _steps() -> dict[Case, float]:
-    with (HERE / "training" / "training.csv").open(encoding="utf-8", newline="") as file:
+def _steps(table: str) -> dict[Case, float]:
+    with (HERE / "training" / f"{table}.csv").open(encoding="utf-8", newline="") as file:
         return {
-            ("training", "step", row["hosts"], row["method"], row["Mbit/s"]): float(row["error"].rstrip("%")) / 100
+            (table, "step", row["hosts"], row["method"], row["Mbit/s"]): float(row["error"].rstrip("%")) / 100
             for row in csv.DictReader(file)
         }
 

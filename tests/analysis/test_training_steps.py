@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from analysis.fidelity.training import measure
 from analysis.fidelity.training.judging import HEADINGS, cells, judge, order_kept
+from analysis.fidelity.training.launched import predict_launched
 from analysis.fidelity.training.measure import AGREE, LAUNCHES, STEPS, Launch, Measured, profile_file, read_cases
 from analysis.fidelity.training.predict import Prediction
 from simdist.timing.compute.profiles import read_profile
@@ -77,3 +79,14 @@ def test_what_is_committed_is_whole() -> None:
 
 def test_rows_fit_the_headings() -> None:
     assert len(cells(predicted(0.0))) == len(HEADINGS)
+
+
+@pytest.mark.slow
+def test_launching_the_script_gives_the_committed_prediction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PowerSGD starts in the third step, so its FLOPs must stay out of the passes that the profile describes."""
+    monkeypatch.setitem(STEPS, "powersgd", 3)
+    [case] = [case for case in read_cases() if (case.method, case.members, case.rate) == ("powersgd", 2, 20e6)]
+    [prediction] = predict_launched([case])
+    assert abs(prediction.error) < 0.03
+    with (measure.HERE / "launched.csv").open(encoding="utf-8", newline="") as file:
+        assert list(cells(prediction)) in list(csv.reader(file))

@@ -73,14 +73,18 @@ def predict(case: Measured) -> Prediction:
     pricer = build_step_simulator(chosen)
     timing = pricer.simulate(step)
     sent = Ledger(mesh, pricer.plans).step_bytes(step) / case.members
-    segment = MTU - HEADER_BYTES
     return Prediction(
         case,
         timing.duration,
         timing.compute_seconds,
         max(task.payload_bytes for task in timing.graph.tasks),
-        sent * (MTU + FRAME_BYTES + acknowledgements(case.rate, case.members)) / segment,
+        count_frame_bytes(sent, case),
     )
+
+
+def count_frame_bytes(sent: float, case: Measured) -> float:
+    """Return the wire bytes of a host that sends ``sent`` payload bytes, with headers and acknowledgments."""
+    return sent * (MTU + FRAME_BYTES + acknowledgements(case.rate, case.members)) / (MTU - HEADER_BYTES)
 
 
 def scenario(method: str, members: int, links: Mapping[str, Any]) -> Scenario:

@@ -1,0 +1,81 @@
+"""A script that trains with FSDP2 and then DDP, and ends with plain collectives.
+
+``gloo_script.py FOLDER`` is one launched rank. ``gloo_script.py FOLDER WORLD`` forks real gloo processes, which also
+save their flight recorder's entries. Each rank writes ``FOLDER/RANK.json``.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import multiprocessing
+import os
+import pickle
+import sys
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+import torch
+import torch.distributed as dist
+
+from analysis.fidelity.training.methods import Training
+
+METHODS = ("fsdp", "ddp")
+#: Steps per method. DDP rebuilds its buckets in the second, and the last includes whatever follows training.
+STEPS = 4
+
+
+def run_plain_collectives(rank: int, world: int) -> list[float]:
+    """Return the outputs of collectives of several dtypes."""
+    x = torch.arange(4.0 * world) + rank
+    summed, largest, shared = x.double(), x.long(), x[:5].half()
+    gathered, scattered, exchanged = torch.empty(world * len(x)), torch.empty(4), torch.empty_like(x)
+    dist.all_reduce(summed)
+    dist.all_reduce(largest, dist.ReduceOp.MAX, async_op=True).wait()  # type: ignore[union-attr]  # it is a member
+    dist.broadcast(shared, src=1)
+    dist.all_gather_single(gathered, x)
+    dist.reduce_scatter_single(scattered, x)
+    dist.all_to_all_single(exchanged, x)
+    dist.barrier()
+    return [float(value) for y in (summed, largest, shared, gathered, scattered, exchanged) for value in y]
+
+
+def run_rank(folder: Path, rank: int, world: int, real: bool) -> None:
+    dist.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=world)
+    results: dict[str, Any] = {"losses": []}
+    for method in METHODS:
+        training = Training.of(method, rank, world)
+        for _ in range(STEPS):
+            loss = training.forward()
+            loss.backward()
+            training.update()
+            results["losses"].append(loss.item())
+    results["outputs"] = run_plain_collectives(rank, world)
+    if real:
+        c10d: Any = torch._C._distributed_c10d
+        results["entries"] = pickle.loads(c10d._dump_fr_trace(includeStackTraces=False))["entries"]
+    (folder / f"{rank}.json").write_text(json.dumps(results), "utf-8")
+    dist.destroy_process_group()
+
+
+def run_gloo(folder: Path, world: int) -> None:
+    """Run all ranks on loopback; forked, because importing torch takes longer than what they do."""
+    importlib.import_module("torch._dynamo")  # each rank's optimizer would import it
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", TORCH_FR_BUFFER_SIZE="2000")
+    fork = multiprocessing.get_context("fork")
+    ranks = [fork.Process(target=run_rank, args=(folder, rank, world, True), daemon=True) for rank in range(world)]
+    for rank in ranks:
+        rank.start()
+    for rank in ranks:
+        rank.join()
+    sys.exit(any(rank.exitcode for rank in ranks))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    if len(sys.argv) > 2:
+        run_gloo(Path(sys.argv[1]), int(sys.argv[2]))
+    else:
+        run_rank(Path(sys.argv[1]), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), False)

@@ -1,0 +1,138 @@
+"""A launched script sends and computes what it does on real gloo processes, and what a scenario with its model does."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterable
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import simdist
+from analysis.fidelity.training import predict
+from simdist.api.results import Run
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger
+from simdist.results.io.operation_log import read_program
+from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.runs.timing_builders import build_step_simulator
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from tests.launcher import gloo_script
+
+pytestmark = pytest.mark.slow
+
+#: Three ranks divide none of the model's dimensions, so FSDP2 pads all its shards.
+WORLD = 3
+#: The third step of each method.
+STEADY = {method: number * gloo_script.STEPS + 3 for number, method in enumerate(gloo_script.METHODS)}
+ITEM_BYTES = {"Half": 2, "Float": 4, "Int": 4, "Double": 8, "Long": 8}
+
+
+@pytest.fixture(scope="module")
+def launched(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    folder = tmp_path_factory.mktemp("launched")
+    return simdist.launch(gloo_script.__file__, [folder], workers=WORLD, out=folder / "run")
+
+
+@pytest.fixture(scope="module")
+def real(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
+    folder = tmp_path_factory.mktemp("gloo")
+    command = [sys.executable, gloo_script.__file__, str(folder), str(WORLD)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0, done.stderr
+    return read_ranks(folder)
+
+
+def read_ranks(folder: Path) -> list[dict[str, Any]]:
+    return [json.loads((folder / f"{rank}.json").read_text("utf-8")) for rank in range(WORLD)]
+
+
+def describe_entry(entry: dict[str, Any]) -> tuple[str, int]:
+    """Return a flight recorder entry's operation and the bytes of its full buffer."""
+    outputs = zip(entry["output_sizes"], entry["output_dtypes"], strict=True)
+    return entry["profiling_name"], sum(math.prod(shape) * ITEM_BYTES[dtype] for shape, dtype in outputs)
+
+
+def build_scenario(method: str) -> Scenario:
+    return override(predict.scenario(method, WORLD, {}), {"compute.profile": None})
+
+
+@cache
+def record_scenario(method: str) -> StepOps:
+    scenario = build_scenario(method)
+    with build_engine(scenario, build_job(scenario, build_task(scenario))) as engine:
+        [outcome] = engine.steps(1, 1)
+    return outcome.ops
+
+
+def sum_pass_flops(waves: Iterable[WaveOps]) -> list[float]:
+    ops = [op for wave in waves for op in wave if isinstance(op, ComputeOp)]
+    return [math.fsum(op.flops for op in ops if op.purpose == purpose) for purpose in ("forward", "backward")]
+
+
+def test_calls_and_bytes_are_those_of_the_flight_recorder(launched: Run, real: list[dict[str, Any]]) -> None:
+    ledger = launched.ledger
+    assert set(ledger.op) == {"all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all"}
+    # gloo carries out a reduce-scatter as an all-reduce of the whole input, and records it as one.
+    names = ledger.op.replace("reduce_scatter", "all_reduce").where(ledger.purpose != "barrier", "barrier")
+    ours = list(zip("gloo:" + names, ledger.payload_bytes, strict=True))
+    for rank in real:
+        assert list(map(describe_entry, rank["entries"])) == ours
+
+
+def test_losses_and_outputs_are_those_of_gloo(launched: Run, real: list[dict[str, Any]]) -> None:
+    for ours, theirs in zip(read_ranks(launched.folder.parent), real, strict=True):
+        assert ours["losses"] == pytest.approx(theirs["losses"], rel=1e-5)
+        assert ours["losses"][-1] < 0.8 * ours["losses"][0]
+        assert ours["outputs"] == theirs["outputs"]
+
+
+def test_fsdp2_makes_the_calls_of_mesh_shards(launched: Run) -> None:
+    rows = launched.ledger[launched.ledger.step == STEADY["fsdp"]]
+    ops = [op for wave in record_scenario("fsdp") for op in wave if isinstance(op, CollectiveOp)]
+    ours = Counter(zip(rows.op, rows.purpose, rows.tensor, rows.payload_bytes, strict=True))
+    assert ours == Counter((op.op, op.purpose, op.tensor, op.payload_bytes) for op in ops)
+
+
+def test_ddp_has_the_buckets_of_mesh_replicas(launched: Run) -> None:
+    """A scenario's ledger has a row per unit, and its overlap policy regroups them into buckets."""
+    rows = launched.ledger[launched.ledger.step == STEADY["ddp"]]
+    tasks = build_scenario("ddp").overlap.graph(record_scenario("ddp")).tasks
+    buckets = [(task.collective.op, task.payload_bytes) for task in tasks if task.collective]
+    assert list(zip(rows.op, rows.payload_bytes, strict=True)) == buckets
+
+
+@pytest.mark.parametrize("method", STEADY)
+def test_sent_bytes_and_flops_are_those_of_the_scenario(launched: Run, method: str) -> None:
+    scenario, ops, step = build_scenario(method), record_scenario(method), STEADY[method]
+    sent = Ledger(scenario.mesh.shape, build_step_simulator(scenario).plans).step_bytes(ops)
+    assert launched.ledger.sent_bytes_total[launched.ledger.step == step].sum() == sent
+    log = read_program(launched.folder / "program.json")
+    assert isinstance(log, EventLog)
+    for indices, reports in zip(log.wave_indices, log.reports, strict=True):
+        start, end = sorted(reports)[step - 2 : step]
+        assert sum_pass_flops(log.waves[index] for index in indices[start:end]) == sum_pass_flops(ops)
+
+
+@pytest.mark.parametrize(
+    ("method", "device_streams", "policy"), [("fsdp", True, "fsdp"), ("fsdp", False, "none"), ("ddp", True, "ddp")]
+)
+def test_recorded_streams_take_as_long_as_the_overlap_policy(
+    launched: Run, tmp_path: Path, method: str, device_streams: bool, policy: str
+) -> None:
+    """Both get the same profile, because a scenario also counts the FLOPs and kernels of its optimizer."""
+    (profile := tmp_path / "profile.yaml").write_text("forward: 30ms\nbackward: 60ms\noptimizer: {adamw: 10ms}\n")
+    compute = {"compute.device": "custom", "compute.peak_flops": 1e10, "compute.profile": str(profile)}
+    settings = {**compute, "network.bandwidth": "1Gbit/s"}
+    [run] = launched.retime({**settings, "overlap.device_streams": device_streams})
+    scenario = override(build_scenario(method), {**settings, "overlap": {"policy": policy}})
+    expected = build_step_simulator(scenario).simulate(record_scenario(method)).duration
+    assert run.steps.simulated_seconds.diff()[STEADY[method] - 1] == pytest.approx(expected, rel=1e-6)
