@@ -52,6 +52,7 @@ ROOMS = {
     "timing": "program codecs communication network files",
     # who runs programs
     "engines": "program codecs communication timing machine",
+    "optim": "program optimizers engines",
     "launcher": "program codecs workloads communication engines machine",
     "ray": "program engines launcher machine",
     # where the axes meet: settings only
@@ -89,7 +90,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "transformers": ("simdist/workloads/hugging_face.py",),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
-    "torch.distributed": ("simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
+    "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
 }
 
 #: scripts that hold simdist against something else: they use its parts, and real torch.distributed

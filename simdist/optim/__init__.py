@@ -1,0 +1,5 @@
+"""simdist's optimizers as ordinary ``torch.optim.Optimizer`` classes, for training scripts with DDP or FSDP2."""
+
+from simdist.optim.optimizer import OrthDion, RuleOptimizer
+
+__all__ = ["OrthDion", "RuleOptimizer"]

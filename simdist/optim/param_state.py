@@ -1,0 +1,145 @@
+"""Conversion between a stack's state and the per-parameter state of ``torch.optim``.
+
+``torch.distributed.checkpoint`` assumes that plain tensors under the same key are equal on all ranks. A field with the
+parameter's rows is therefore a DTensor, and any other field that differs between ranks has the rank in its key, as in
+``buffer@replica1``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from simdist.errors import InputError
+from simdist.optim.param_stack import ParamStack, pad_rows, to_local
+from simdist.program.state_serialization import from_plain, to_plain
+
+
+class _Field(NamedTuple):
+    """How a field of a stack's state is stored.
+
+    Attributes:
+        kind: ``rows`` and ``shared`` fields have an entry per parameter, which is sharded or not. A ``scalar`` is
+            repeated for every parameter, and an ``opaque`` field is stored whole with the first.
+        averages: Whether the replicas' values differ, but may all be replaced by their mean.
+    """
+
+    name: str
+    key: str
+    kind: Literal["rows", "shared", "scalar", "opaque"]
+    averages: bool = False
+
+
+def _describe_fields(stack: ParamStack) -> list[_Field]:
+    a, mesh = stack.assignment, stack.worker.mesh
+    layouts, rows = a.rule.describe_state(), a.rule.orient(a.stack).rows
+    replica = f"@replica{mesh.replicas.index}" if mesh.replicas.size > 1 else ""
+    shard = f"@shard{mesh.shards.index}" if mesh.shards.size > 1 else ""
+    fields = []
+    for name, x in stack.state._asdict().items():
+        if x is None or isinstance(x, int | float) or (isinstance(x, Tensor) and not (x.ndim and x.numel())):
+            fields.append(_Field(name, name, "scalar"))
+            continue
+        layout = None
+        if isinstance(x, Tensor) and len(x) == a.stack.count:
+            layout = layouts.get(name, "rows" if x.shape[1:2] == (rows,) else "shared")
+        if layout in ("rows", "mean_rows", "shared"):
+            averages = layout == "mean_rows" and stack.syncs_replicas
+            kind: Literal["rows", "shared"] = "shared" if layout == "shared" and not a.whole else "rows"
+            fields.append(_Field(name, name + replica * averages, kind, averages))
+        else:
+            fields.append(_Field(name, name + replica + shard, "opaque"))
+    return fields
+
+
+def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
+    """Return each parameter's state, as views of the stack's.
+
+    Args:
+        means: The result of :func:`average_state`, to be stored instead of this replica's own values.
+    """
+    states: dict[Tensor, dict[str, Any]] = {param: {} for param in stack.params.values()}
+    for name, key, kind, _ in _describe_fields(stack):
+        x = getattr(stack.state, name)
+        if means and name in means:
+            x, key = means[name], name
+        if kind == "opaque":
+            next(iter(states.values()))[key] = to_plain(x)
+            continue
+        if kind != "scalar" and stack.assignment.whole:
+            x = x[: len(stack.assignment.stack.names)].unflatten(0, (len(states), stack.rows, -1))
+        for i, (param, state) in enumerate(states.items()):
+            state[key] = x if kind == "scalar" else x[i]
+            if kind == "rows" and stack.worker.mesh.shards.size > 1:
+                state[key] = _distribute_rows(state[key], param)
+    return states
+
+
+async def average_state(stack: ParamStack) -> dict[str, Tensor]:
+    """Return the mean over replicas of each field that may be replaced by it."""
+    replicas = stack.worker.mesh.replicas
+    names = [field.name for field in _describe_fields(stack) if field.averages]
+    return {name: await replicas.mean(getattr(stack.state, name), wire="statistics") for name in names}
+
+
+def _distribute_rows(x: Tensor, param: Tensor) -> DTensor:
+    """Return the padded shard ``x`` as a DTensor whose rows are sharded like those of ``param``."""
+    assert isinstance(param, DTensor)
+    shape = torch.Size((len(param), *x.shape[1:]))
+    stride = tuple(shape[dim + 1 :].numel() for dim in range(len(shape)))
+    local = x[: len(param.to_local())].contiguous()
+    return DTensor.from_local(local, param.device_mesh, param.placements, shape=shape, stride=stride)
+
+
+def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> Any:
+    """Return a stack's state from copies of its parameters' states; the inverse of :func:`export_state`.
+
+    Raises:
+        InputError: If a field is missing, belongs to another rank or has the wrong shape.
+    """
+    values = {}
+    for field in _describe_fields(stack):
+        like = getattr(stack.state, field.name)
+        entries = []
+        for name, param in stack.params.items():
+            state = saved.get(param, {})
+            key = field.name if field.averages and field.key not in state else field.key
+            if key not in state:
+                raise InputError(
+                    f"got the state {sorted(state)} for {name!r}; expected {key!r}. Load the state_dict() that this "
+                    "rank saved with the same optimizer, or save merged_state_dict() to load it on any replica"
+                )
+            entries.append(state[key])
+            if field.kind in ("scalar", "opaque"):
+                values[field.name] = _clone(from_plain(like, entries[0]))
+                break
+        else:
+            values[field.name] = _stack_entries(stack, field, entries, like)
+    return stack.state._replace(**values)
+
+
+def _clone(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else value
+
+
+def _stack_entries(stack: ParamStack, field: _Field, entries: list[Tensor], like: Tensor) -> Tensor:
+    a, parts = stack.assignment, []
+    for (name, param), entry in zip(stack.params.items(), entries, strict=True):
+        x = to_local(entry).to(like)
+        shape = x.shape
+        if field.kind == "rows" and stack.worker.mesh.shards.size > 1 and len(x) == len(to_local(param)):
+            x = pad_rows(x, stack.rows)
+        x = x.flatten(0, 1) if a.whole else x[None]
+        # The last dimension of a factor is the rank, which some rules change during training.
+        end = -1 if a.rule.adapts_costs else None
+        if x.shape[1:end] != like.shape[1:end] or len(x) * len(entries) != len(a.stack.names):
+            raise InputError(
+                f"got the shape {tuple(shape)} for the state {field.name!r} of {name!r}; expected "
+                f"{tuple(like.shape[1:])}: it was saved with other settings or another sharding"
+            )
+        parts.append(x)
+    return pad_rows(torch.cat(parts), a.stack.count)

@@ -1,0 +1,126 @@
+"""The mapping of a script's process groups to the mesh axes ``replicas`` and ``shards``."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection
+from typing import TypeAlias
+from weakref import WeakSet
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Shard
+from torch.nn.parallel import DistributedDataParallel
+
+from simdist.engines.inline import InlineOps
+from simdist.errors import InputError
+from simdist.program import Axis, Worker
+from simdist.program.mesh import Mesh
+
+Replicas: TypeAlias = nn.Module | DeviceMesh | dist.ProcessGroup | None
+
+#: DDP accepts only one communication hook, but a script may create several optimizers for a model, one after another.
+_HOOKED: WeakSet[DistributedDataParallel] = WeakSet()
+
+
+class ProcessGroups:
+    """The process groups over which an optimizer communicates.
+
+    Attributes:
+        ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
+        replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
+        by_axis: The process group of each axis, by name.
+    """
+
+    def __init__(self, replicas: Replicas) -> None:
+        self.ddp: DistributedDataParallel | None = None
+        group: object = replicas
+        if isinstance(replicas, nn.Module):
+            self.ddp = next((m for m in replicas.modules() if isinstance(m, DistributedDataParallel)), None)
+            group = replicas if self.ddp is None else self.ddp.process_group
+        elif isinstance(replicas, DeviceMesh) and replicas.ndim == 1:
+            group = replicas.get_group()
+        if group is not None and not isinstance(group, dist.ProcessGroup):
+            got = replicas if isinstance(replicas, DeviceMesh) else f"a value of type {type(replicas).__name__}"
+            raise InputError(
+                f"replicas: got {got}; expected a DistributedDataParallel module, a process group or a "
+                "one-dimensional DeviceMesh such as mesh['replicate']"
+            )
+        self.by_axis: dict[str, dist.ProcessGroup] = {} if group is None else {"replicas": group}
+        self.replicas = self._make_axis("replicas")
+
+    def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
+        """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``.
+
+        Unlike ``no_sync``, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
+
+        Raises:
+            InputError: If the model has other trainable parameters, whose replicas would diverge.
+        """
+        if self.ddp is None:
+            return
+        for name, param in self.ddp.module.named_parameters():
+            if param.requires_grad and param not in params:
+                raise InputError(
+                    f"replicas: got a DDP module whose parameter {name!r} is not in this optimizer, so its gradient "
+                    "would not be averaged; expected all trainable parameters (give AdamW's the role 'vector')"
+                )
+        if self.ddp not in _HOOKED:
+            self.ddp.register_comm_hook(None, noop_hook)
+            _HOOKED.add(self.ddp)
+
+    def find_shard_axis(self, name: str, param: Tensor) -> str | None:
+        """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.
+
+        Raises:
+            InputError: If it is sharded in any other way, or its mesh includes other replicas.
+        """
+        if not isinstance(param, DTensor):
+            return None
+        mesh = param.device_mesh
+        split = [dim for dim, p in enumerate(param.placements) if not p.is_replicate() and mesh.size(dim) > 1]
+        if [param.placements[dim] for dim in split] not in ([], [Shard(0)]):
+            raise InputError(
+                f"got the placements {param.placements} for {name!r}; expected Shard(0) on at most one mesh dimension, "
+                "which is the default of fully_shard"
+            )
+        if "replicas" in self.by_axis:
+            peers = set(dist.get_process_group_ranks(self.by_axis["replicas"]))
+            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1:
+                raise InputError(
+                    f"replicas: got the ranks {sorted(common)}, over which FSDP already reduces {name!r}; expected "
+                    "fully_shard(module, mesh=mesh['shard']) with replicas=mesh['replicate'], or no replicas"
+                )
+        elif mesh.size() < dist.get_world_size():
+            warnings.warn(
+                f"the parameters' mesh has {mesh.size()} of {dist.get_world_size()} ranks. If the other ranks are "
+                "replicas and not pipeline stages, pass replicas=mesh['replicate'], or they will diverge",
+                stacklevel=1,
+            )
+        if not split:
+            return None
+        group = mesh.get_group(split[0])
+        known = (axis for axis, other in self.by_axis.items() if other is group and axis.startswith("shards"))
+        axis = next(known, f"shards#{len(self.by_axis)}" if "shards" in self.by_axis else "shards")
+        self.by_axis[axis] = group
+        return axis
+
+    def make_worker(self, shard_axis: str | None, seed: int) -> Worker:
+        """Return this rank's handle for parameters that are sharded over ``shard_axis``."""
+        replicas = self.replicas
+        shards = Axis.from_rank("shards", 1, 0) if shard_axis is None else self._make_axis(shard_axis)
+        assert replicas.index is not None
+        assert shards.index is not None
+        index, count = replicas.index * shards.size + shards.index, replicas.size * shards.size
+        name = shards.name if replicas.size == 1 else replicas.name if shards.size == 1 else "workers"
+        if name == "workers" and (index, count) == (dist.get_rank(), dist.get_world_size()):
+            assert dist.group.WORLD is not None
+            self.by_axis[name] = dist.group.WORLD
+        mesh = Mesh(replicas, shards, Axis.from_rank(name, count, index))
+        return Worker(index, count, mesh, seed, InlineOps(index, count))
+
+    def _make_axis(self, name: str) -> Axis:
+        group = self.by_axis.get(name)
+        return Axis.from_rank(name, 1, 0) if group is None else Axis.from_rank(name, group.size(), group.rank())

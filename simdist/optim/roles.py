@@ -1,0 +1,72 @@
+"""Names and roles of the parameters that a script passes to an optimizer.
+
+A scenario infers roles from the autograd graph. An optimizer is created before any forward pass, so it uses layer types
+and registration order instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from simdist.errors import InputError
+
+#: As in the setting ``workload.roles``. ``stacked`` is a batch of hidden matrices, such as experts.
+ROLES = ("matrix", "stacked", "embedding", "head", "vector")
+
+#: What ``torch.compile`` and activation checkpointing insert into names.
+_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
+
+
+def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
+    """Return the parameters under the names that they have without wrappers. The names key the random streams."""
+    module = getattr(module, "_orig_mod", module)
+    inner = module.module if isinstance(module, DistributedDataParallel) else module
+    return [(_WRAPPERS.sub("", name), param) for name, param in inner.named_parameters()]
+
+
+def infer_roles(module: nn.Module) -> dict[Tensor, str]:
+    """Return the role of each of the module's parameters.
+
+    Convolution kernels and two-dimensional parameters with ``weight`` in their name are matrices. The exceptions are
+    lookup tables and a leading convolution (``embedding``), and the output layer (``head``), which is
+    ``get_output_embeddings()`` if the module has that method and otherwise the last one. The rest are vectors.
+    """
+    roles: dict[Tensor, str] = dict.fromkeys(module.parameters(), "vector")
+    weights: list[Tensor] = []
+    embeddings: list[Tensor] = []
+    head = None
+    for layer in module.modules():
+        if head is None and callable(find_head := getattr(layer, "get_output_embeddings", None)):
+            head = getattr(find_head(), "weight", None)
+        for name, param in layer.named_parameters(recurse=False):
+            if param.ndim < 2 or isinstance(layer, nn.LayerNorm | nn.RMSNorm):
+                continue
+            is_kernel = isinstance(layer, nn.modules.conv._ConvNd)
+            if isinstance(layer, nn.Embedding | nn.EmbeddingBag) or (is_kernel and not weights and not embeddings):
+                embeddings.append(param)
+            elif is_kernel or (param.ndim == 2 and "weight" in name):
+                weights.append(param)
+    heads = weights[-1:] if head is None else [head]
+    for role, params in (("matrix", weights), ("head", heads), ("embedding", embeddings)):
+        roles |= dict.fromkeys(params, role)
+    return roles
+
+
+def choose_role(name: str, param: Tensor, patterns: Mapping[str, str], default: str | None) -> str:
+    """Return the role of the last pattern that matches ``name``, else ``default``, else the one that the shape implies.
+
+    Raises:
+        InputError: If the role is unknown or needs more dimensions than the parameter has.
+    """
+    matches = [role for pattern, role in patterns.items() if fnmatchcase(name, pattern)]
+    role = matches[-1] if matches else default or ("matrix" if param.ndim > 1 else "vector")
+    if role not in ROLES:
+        raise InputError(f"got the role {role!r} for {name!r}; expected one of {', '.join(ROLES)}")
+    if role in ("matrix", "stacked") and param.ndim < 2:
+        raise InputError(f"got the role {role!r} for {name!r} of shape {tuple(param.shape)}; expected 'vector'")
+    return role
