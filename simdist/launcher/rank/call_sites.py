@@ -13,7 +13,9 @@ import torch
 _LIBRARIES = tuple(f"{folder}{os.sep}" for folder in (Path(torch.__file__).parent, Path(__file__).parents[2]))
 
 #: The purpose of the calls under a function whose file and name contain these parts. Earlier rows take precedence.
+#: Only the first applies within an optimizer step.
 _PURPOSES = (
+    ("simdist/optim/", "average_gradients", "grad_reduce"),
     ("distributed/checkpoint/", "", "checkpoint"),
     ("/fsdp/", "unshard", "param_gather"),
     ("/fsdp/", "post_backward", "grad_reduce"),
@@ -51,7 +53,7 @@ def find_call_site(phase: str) -> CallSite:
         if not (line or is_library):
             line = f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
         frame = frame.f_back
-    if phase == "optimizer":
+    if phase == "optimizer" and best > 0:
         return CallSite("optimizer", line, line)
     default = "grad_reduce" if phase == "backward" else "script"
     return CallSite(_PURPOSES[best][2] if best < len(_PURPOSES) else default, unit or line, line)
