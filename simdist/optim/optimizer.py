@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from fnmatch import filter as filter_names
 from itertools import chain
 from typing import Any, TypeAlias
@@ -17,7 +17,7 @@ from simdist.errors import InputError, suggest
 from simdist.optim.collectives import run_program
 from simdist.optim.gradients import average_gradients
 from simdist.optim.param_stack import ParamInfo, ParamStack
-from simdist.optim.param_state import average_state, export_state, import_state
+from simdist.optim.param_state import average_state, export_state, import_state, split_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.roles import choose_role, infer_roles, name_parameters
 from simdist.optimizers import Rule, orth_dion, stacks
@@ -85,7 +85,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         for role in sorted(by_role, key=lambda role: role != "matrix"):
             rule, is_hidden = self._select_rule({"role": role}), role in ("matrix", "stacked")
             defaults = {"lr": rule.lr, "weight_decay": rule.matrix_decay if is_hidden else 0.0}
-            group = defaults | param_group | {"params": by_role[role], "role": role}
+            group: dict[str, Any] = {**defaults, **param_group, "params": by_role[role], "role": role}
             for key in defaults:
                 if not group[key] >= 0:
                     raise InputError(f"{key}: got {group[key]!r} in a parameter group; expected zero or more")
@@ -117,7 +117,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             mesh = MeshShape(worker.mesh.replicas.size, worker.mesh.shards.size)
             for assignment in stacks(self._select_rule(group), infos, mesh, skips=True):
                 self._stacks.append(ParamStack(assignment, params, index, worker))
-                self.state.update(export_state(self._stacks[-1]))
+                self.state.update(split_state(self._stacks[-1]))
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -137,25 +137,35 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             updates.append(stack.update(grads, chosen, lr, float(group["weight_decay"])))
         run_program(together(*updates), self._process_groups.by_axis, self._factor_dtype)
         for stack in active:
-            self.state.update(export_state(stack))
+            self.state.update(split_state(stack))
         return loss
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state, without communication, for ``torch.save`` or ``torch.distributed.checkpoint``.
+
+        With ``replicas``, each has its own residuals, so all must save, unless one saves :meth:`merged_state_dict`.
+        """
+        return self._pack_state([{}] * len(self._stacks))
 
     @torch.no_grad()
     def merged_state_dict(self) -> dict[str, Any]:
         """Return a ``state_dict()`` in which the replicas' residuals are averaged. All ranks must call it.
 
-        One replica can save it, and any number of replicas can load it. Orth-Dion depends only on the mean residual, so
-        it resumes with the same losses up to rounding.
+        Orth-Dion depends only on the mean residual, so one replica can save this, and any number of them can resume
+        from it with the same losses up to rounding. A rule's per-replica state that cannot be averaged is left as is.
         """
         means = run_program(together(*map(average_state, self._stacks)), self._process_groups.by_axis)
-        own = self.state
-        self.state = defaultdict(dict)
+        return self._pack_state(means)
+
+    def _pack_state(self, means: Sequence[Mapping[str, Tensor]]) -> dict[str, Any]:
+        # The base class packs ``self.state``, and runs the user's hooks on the result.
+        views, self.state = self.state, defaultdict(dict)
         try:
             for stack, mean in zip(self._stacks, means, strict=True):
                 self.state.update(export_state(stack, mean))
-            return self.state_dict()
+            return super().state_dict()
         finally:
-            self.state = own
+            self.state = views
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -179,7 +189,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().load_state_dict({**state_dict, "state": {}})
         for stack, state in zip(self._stacks, states, strict=True):
             stack.state = state
-            self.state.update(export_state(stack))
+            self.state.update(split_state(stack))
 
 
 class RuleOptimizer(RuleOptimizerBase):

@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from simdist.errors import InputError
 from simdist.optim.param_stack import ParamStack, pad_rows, to_local
+from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.program.state_serialization import from_plain, to_plain
 
 
@@ -56,8 +57,8 @@ def _describe_fields(stack: ParamStack) -> list[_Field]:
     return fields
 
 
-def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
-    """Return each parameter's state, as views of the stack's.
+def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
+    """Return each parameter's state, as views of the stack's, which include padding rows.
 
     Args:
         means: The result of :func:`average_state`, to be stored instead of this replica's own values.
@@ -72,11 +73,21 @@ def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -
             continue
         if kind != "scalar" and stack.assignment.whole:
             x = x[: len(stack.assignment.stack.names)].unflatten(0, (len(states), stack.rows, -1))
-        for i, (param, state) in enumerate(states.items()):
+        for i, state in enumerate(states.values()):
             state[key] = x if kind == "scalar" else x[i]
-            if kind == "rows" and stack.worker.mesh.shards.size > 1:
-                state[key] = _distribute_rows(state[key], param)
     return states
+
+
+def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
+    """Like :func:`split_state`, but copy the sharded fields to DTensors, for a checkpoint."""
+    states = split_state(stack, means)
+    if stack.worker.mesh.shards.size == 1:
+        return states
+    keys = {key for field in _describe_fields(stack) if field.kind == "rows" for key in (field.name, field.key)}
+    return {
+        param: {key: _distribute_rows(x, param) if key in keys else x for key, x in state.items()}
+        for param, state in states.items()
+    }
 
 
 async def average_state(stack: ParamStack) -> dict[str, Tensor]:
@@ -91,7 +102,8 @@ def _distribute_rows(x: Tensor, param: Tensor) -> DTensor:
     assert isinstance(param, DTensor)
     shape = torch.Size((len(param), *x.shape[1:]))
     stride = tuple(shape[dim + 1 :].numel() for dim in range(len(shape)))
-    local = x[: len(param.to_local())].contiguous()
+    # torch.save fails on a DTensor whose local tensor is a view with an offset.
+    local = x[: len(param.to_local())].clone(memory_format=torch.contiguous_format)
     return DTensor.from_local(local, param.device_mesh, param.placements, shape=shape, stride=stride)
 
 
@@ -110,8 +122,8 @@ def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -
             key = field.name if field.averages and field.key not in state else field.key
             if key not in state:
                 raise InputError(
-                    f"got the state {sorted(state)} for {name!r}; expected {key!r}. Load the state_dict() that this "
-                    "rank saved with the same optimizer, or save merged_state_dict() to load it on any replica"
+                    f"got the state {sorted(state)} for {name!r}; expected {field.key!r}. Load the state_dict() that "
+                    "this rank saved with the same optimizer, or save merged_state_dict() to load it on any replica"
                 )
             entries.append(state[key])
             if field.kind in ("scalar", "opaque"):
@@ -128,14 +140,14 @@ def _clone(value: Any) -> Any:
 
 def _stack_entries(stack: ParamStack, field: _Field, entries: list[Tensor], like: Tensor) -> Tensor:
     a, parts = stack.assignment, []
+    # The last dimension of a factor is the rank, which other rules may change during training.
+    end = None if isinstance(a.rule, LowRankOptimizer) and not a.rule.adapts_costs else -1
     for (name, param), entry in zip(stack.params.items(), entries, strict=True):
         x = to_local(entry).to(like)
         shape = x.shape
         if field.kind == "rows" and stack.worker.mesh.shards.size > 1 and len(x) == len(to_local(param)):
             x = pad_rows(x, stack.rows)
         x = x.flatten(0, 1) if a.whole else x[None]
-        # The last dimension of a factor is the rank, which some rules change during training.
-        end = -1 if a.rule.adapts_costs else None
         if x.shape[1:end] != like.shape[1:end] or len(x) * len(entries) != len(a.stack.names):
             raise InputError(
                 f"got the shape {tuple(shape)} for the state {field.name!r} of {name!r}; expected "
