@@ -78,6 +78,19 @@ class EngineSettings(Settings):
             )
         return self
 
+    def check_actor_count(self, workers: int, mesh: str) -> None:
+        """Raise ValueError if the actors do not fit ``workers`` workers, which ``mesh`` describes in the message."""
+        if self.actors is not None and self.actors > workers:
+            raise ValueError(f"engine.actors: got {self.actors} for {mesh}; expected at most one actor per worker")
+        per_actor = self.workers_per_actor
+        if per_actor is not None and per_actor > workers:
+            raise ValueError(f"engine.workers_per_actor: got {per_actor} for {mesh}; expected at most {workers}")
+        if per_actor is not None and self.actors is not None and self.actors != -(-workers // per_actor):
+            raise ValueError(
+                f"engine.actors: got {self.actors} with workers_per_actor {per_actor} for {mesh}; "
+                f"expected {-(-workers // per_actor)} actors, or only one of the two keys"
+            )
+
     @property
     def stacked(self) -> bool:
         """Whether workers are vectorized by stacking their tensors, in this process or inside Ray actors."""

@@ -9,7 +9,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
-from simdist.engines.ipc.rendezvous import PeerUnreachableError
+from simdist.engines.ipc.rendezvous import (
+    PeerEndpoint,
+    PeerUnreachableError,
+    interface_address,
+    open_listener,
+    reject_shared_addresses,
+)
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
@@ -45,7 +51,7 @@ class WorkerFailure:
 
 
 class Actor:
-    """Base class for actors, with methods that report on the actor's process."""
+    """Base class for actors, with methods that report on the actor's process and let other actors connect to it."""
 
     def described(self) -> NodeInfo:
         """Return this process's node name, package versions, and the processor and torch build that affect rounding."""
@@ -54,6 +60,28 @@ class Actor:
     def peak_rss_bytes(self) -> int:
         """Return this process's peak resident memory in bytes."""
         return peak_rss_bytes()
+
+    def node(self) -> tuple[str, str]:
+        """Return this node's Ray ID and IP address, which the driver uses to decide how actors connect."""
+        import ray
+
+        return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
+
+    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
+        """Start listening for connections from other actors, and return the endpoint.
+
+        Args:
+            ports: range of ports to choose from.
+            loopback: whether all actors are on this node.
+        """
+        import ray
+
+        try:
+            host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
+            self.listening, door = open_listener(host, ports)
+        except SimdistError as error:
+            return WorkerFailure(error)
+        return door
 
 
 class ActorGroup:
@@ -126,6 +154,19 @@ class ActorGroup:
         """Return each actor's node name, package versions, processor and torch build."""
         nodes: list[NodeInfo] = self.call("described")
         return nodes
+
+    def open_listeners(self, ports: str | None) -> list[PeerEndpoint]:
+        """Make each actor listen for the others on a port in ``ports``, and return the endpoints; none for one actor.
+
+        Raises:
+            InputError: if an actor cannot listen, or two nodes have the same address.
+        """
+        if len(self.blocks) == 1:
+            return []
+        nodes = self.call("node")
+        endpoints: list[PeerEndpoint] = self.call("open_door", ports, len(set(nodes)) == 1)
+        reject_shared_addresses(endpoints, [address for _, address in nodes])
+        return endpoints
 
     def submit(self, method: str, *args: Any) -> list[Any]:
         """Call a method on every actor without waiting, and return the object references of the results."""

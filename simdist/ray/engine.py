@@ -21,14 +21,7 @@ from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_sub
 from simdist.engines.engine import Engine, StepGate, peak_rss_bytes, set_threads
 from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import Exchange, SingleBlockExchange
-from simdist.engines.ipc.rendezvous import (
-    SECRET_BYTES,
-    PeerEndpoint,
-    connect_peers,
-    interface_address,
-    open_listener,
-    reject_shared_addresses,
-)
+from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
 from simdist.errors import SimdistError
@@ -64,28 +57,6 @@ class BlockActor(Actor):
         self.mesh = mesh
         self.broken = False
         set_threads(threads)
-
-    def node(self) -> tuple[str, str]:
-        """Return this node's Ray ID and IP address, which the driver uses to decide how actors connect."""
-        import ray
-
-        return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
-
-    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
-        """Start listening for connections from other actors, and return the endpoint.
-
-        Args:
-            ports: range of ports to choose from.
-            loopback: whether all actors are on this node.
-        """
-        import ray
-
-        try:
-            host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
-            self.listening, door = open_listener(host, ports)
-        except SimdistError as error:
-            return WorkerFailure(error)
-        return door
 
     def start(
         self,
@@ -205,11 +176,7 @@ class RayEngine(Engine):
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
-        doors: list[PeerEndpoint] = []
-        if len(self._group.blocks) > 1:
-            nodes = self._group.call("node")
-            doors = self._group.call("open_door", self._ports, len(set(nodes)) == 1)
-            reject_shared_addresses(doors, [address for _, address in nodes])
+        doors = self._group.open_listeners(self._ports)
         self._group.call("start", *self._start_args, doors, os.urandom(SECRET_BYTES))
 
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:

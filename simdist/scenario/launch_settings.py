@@ -110,6 +110,7 @@ class LaunchSettings(Conditions):
             raise ValueError(
                 f"launch.workers_per_node: got {per_node}; expected a divisor of the {self.workers} workers"
             )
+        self.engine.check_actor_count(self.workers, f"{self.workers} workers")
         engine: dict[str, Any] = self.engine.model_dump(exclude_defaults=True, exclude=_ENGINE_KEYS)
         for key, value in ({"name": "stacked"} if self.engine.name == "stacked" else engine).items():
             raise ValueError(

@@ -151,16 +151,7 @@ class Scenario(Settings):
     def _check_sections(self) -> Scenario:
         workers, engine = self.workers, self.engine
         mesh = self.mesh.describe_size()
-        if engine.actors is not None and engine.actors > workers:
-            raise ValueError(f"engine.actors: got {engine.actors} for {mesh}; expected at most one actor per worker")
-        per_actor = engine.workers_per_actor
-        if per_actor is not None and per_actor > workers:
-            raise ValueError(f"engine.workers_per_actor: got {per_actor} for {mesh}; expected at most {workers}")
-        if per_actor is not None and engine.actors is not None and engine.actors != -(-workers // per_actor):
-            raise ValueError(
-                f"engine.actors: got {engine.actors} with workers_per_actor {per_actor} for {mesh}; "
-                f"expected {-(-workers // per_actor)} actors, or only one of the two keys"
-            )
+        engine.check_actor_count(workers, mesh)
         self.compression.check_mesh(self.mesh, self.schedule.name, self.schedule.compresses)
         if self.attack is not None:
             run_section_check("attack", self.attack.check_workers, self.mesh.shape.per_stage.workers)

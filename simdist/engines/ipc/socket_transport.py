@@ -30,6 +30,15 @@ _TCP_INFO = struct.Struct("2xBB52xI")
 _MAX_BUFFERS = 512
 
 
+def set_tcp_options(connection: socket.socket) -> None:
+    """Make a connection send small messages at once, and fail if the other node stops responding."""
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _KEEPALIVE_OPTIONS.items():
+        if hasattr(socket, name):  # Not available on every platform
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 class SocketExchange(Exchange):
     """A TCP transport that sends one message per pair of processes for all collectives that are issued together.
 
@@ -46,11 +55,7 @@ class SocketExchange(Exchange):
         self._hosts = {block: _peer_host(block, connection) for block, connection in connections.items()}
         for connection in connections.values():
             connection.setblocking(False)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in _KEEPALIVE_OPTIONS.items():
-                if hasattr(socket, name):  # Not available on every platform
-                    connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            set_tcp_options(connection)
 
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
