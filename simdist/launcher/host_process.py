@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
-from collections.abc import Generator
-from contextlib import suppress
+from collections.abc import Generator, Mapping
+from contextlib import closing, suppress
 from multiprocessing import Pipe
 from pathlib import Path
 
@@ -17,37 +18,66 @@ from simdist.launcher.protocol import Outcome, ScriptSpec, StepRecord
 _START = "import sys; sys.path[0] = sys.argv[2]; import simdist.launcher.host as host; del sys.path[0]; host.main()"
 
 
-def run_on_local_host(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRecord | Outcome, None, None]:
-    """Run a script's ranks on this machine; yield their steps and finally the outcome.
+class HostProcess:
+    """A host that runs the ranks in ``block``.
 
     The host is a new interpreter, because forking a process that has threads is unsafe. It leads its own process group,
-    which is killed when the generator is closed.
+    which is killed by :meth:`close`, or when this process dies.
+
+    Args:
+        peers: The connections to other hosts by their ranks, in ascending order: to all of them for the host of rank 0,
+            and otherwise to that host only. The caller closes its copies.
+        stdout, stderr: The file descriptors for the script's output, or None for this process's.
+
+    Attributes:
+        connection: Becomes readable when :meth:`receive` has a message.
+    """
+
+    def __init__(
+        self,
+        spec: ScriptSpec,
+        block: range,
+        peers: Mapping[range, socket.socket],
+        stdout: int | None = None,
+        stderr: int | None = None,
+    ) -> None:
+        self.connection, theirs = Pipe()
+        descriptors = {other: peer.fileno() for other, peer in peers.items()}
+        environment = {"PYTHONHASHSEED": str(spec.seed % 2**32), **os.environ, "OMP_NUM_THREADS": str(spec.threads)}
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-u", "-c", _START, str(theirs.fileno()), str(Path(__file__).parents[2])],
+                stdin=subprocess.PIPE,  # the host's watchdog waits for it to close
+                stdout=stdout,
+                stderr=stderr,
+                env=environment,
+                pass_fds=[theirs.fileno(), *descriptors.values()],
+                start_new_session=True,
+            )
+        with suppress(ConnectionError):  # receive() reports it
+            self.connection.send((spec, block, descriptors))
+
+    def receive(self) -> StepRecord | Outcome:
+        """Wait for the host's next message. An outcome is the last one."""
+        try:
+            message: StepRecord | Outcome = self.connection.recv()
+        except (EOFError, OSError):
+            return Outcome("the process that hosts the ranks ended unexpectedly, perhaps for lack of memory")
+        return message
+
+    def close(self) -> None:
+        """Kill the host, its ranks and the processes that they have started."""
+        with self.connection, self._process, suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+
+
+def run_on_local_host(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRecord | Outcome, None, None]:
+    """Run a script's ranks on this machine until the generator is closed; yield their steps and then the outcome.
 
     Args:
         stdout: The file descriptor for the script's standard output, or None for this process's.
     """
-    ours, theirs = Pipe()
-    environment = {"PYTHONHASHSEED": str(spec.seed % 2**32), **os.environ, "OMP_NUM_THREADS": str(spec.threads)}
-    command = [sys.executable, "-u", "-c", _START, str(theirs.fileno()), str(Path(__file__).parents[2])]
-    with (
-        ours,
-        subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=stdout,
-            env=environment,
-            pass_fds=[theirs.fileno()],
-            start_new_session=True,
-        ) as host,
-    ):
-        try:
-            theirs.close()
-            ours.send(spec)
-            while not isinstance(message := ours.recv(), Outcome):
-                yield message
-        except (EOFError, ConnectionError):
-            message = Outcome("the process that hosts the ranks ended unexpectedly, perhaps for lack of memory")
-        finally:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(host.pid, signal.SIGKILL)
+    with closing(HostProcess(spec, range(spec.workers), {}, stdout)) as host:
+        while not isinstance(message := host.receive(), Outcome):
+            yield message
     yield message

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Generator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, ProgramError, RunError
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.protocol import Outcome, ScriptSpec, StepRecord
+from simdist.ray.address import reject_client_address
+from simdist.ray.embedded import preload_workers
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.perfetto import PerfettoTrace
@@ -47,13 +49,14 @@ def launch_script(
     environment = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     folder = out if out is not None else create_unique_folder(Path("runs") / settings.name)
-    with claim_folder(folder, "run", made=out is None) as claim:
+    with claim_folder(folder, "run", made=out is None) as claim, ExitStack() as ranks:
         recorder = Recorder(folder)
         with claim.initializing():
             recorder.begin(settings.to_yaml(), environment)
+            messages = ranks.enter_context(_start_ranks(settings, spec, ray_address, stdout))
         outcome, status = Outcome(None), "failed"
         try:
-            with closing(_start_ranks(settings, spec, ray_address, stdout)) as messages:
+            with ranks:
                 for message in messages:
                     if isinstance(message, Outcome):
                         outcome = message
@@ -95,8 +98,20 @@ def build_spec(settings: LaunchSettings) -> ScriptSpec:
 
 def _start_ranks(
     settings: LaunchSettings, spec: ScriptSpec, ray_address: str | None, stdout: int | None
-) -> Generator[StepRecord | Outcome, None, None]:
-    return run_on_local_host(spec, stdout)
+) -> AbstractContextManager[Iterator[StepRecord | Outcome]]:
+    """Return a context in which the ranks run, and which provides their steps and finally the outcome."""
+    engine = settings.engine
+    if engine.name != "ray":
+        if ray_address is not None:
+            raise InputError(f"--ray-address: got an address with engine {engine.name!r}; expected --engine ray")
+        return closing(run_on_local_host(spec, stdout))
+    if ray_address is None:
+        preload_workers()
+    else:
+        reject_client_address(ray_address)
+    from simdist.ray.script_hosts import run_on_ray_hosts  # Imported lazily: it loads torch.
+
+    return run_on_ray_hosts(spec, engine, ray_address, stdout)
 
 
 def _hash_script(spec: ScriptSpec) -> str | None:
