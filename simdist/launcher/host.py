@@ -98,6 +98,7 @@ def _start_watchdog() -> subprocess.Popen[bytes]:
 def main() -> None:
     """Serve the driver on the file descriptor in ``sys.argv``, and then kill whatever the script has left running."""
     try:
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the script would inherit the signals that Ray blocks
         _watchdog = _start_watchdog()
         serve(Connection(int(sys.argv[1])))
     except (EOFError, ConnectionError):

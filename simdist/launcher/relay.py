@@ -50,7 +50,7 @@ class HostLink:
                 self._received = self._read_tensor(*layout)
         except (EOFError, OSError):
             self.closed = True
-            lost = Exit("lost the process that hosts them, or the connection to its node")
+            lost = Exit("lost the host process, perhaps for lack of memory, or the connection to its node")
             yield from ((rank, lost, None) for rank in self.ranks)
         else:
             yield rank, message, None if layout is None else self._received
