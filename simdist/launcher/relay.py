@@ -65,7 +65,7 @@ class HostLink:
         return data
 
     def _write_frames(self) -> None:
-        previous = None
+        previous: Tensor | None = None
         with suppress(OSError):  # receive() reports a broken connection
             while True:
                 rank, message, data = self._frames.get()
