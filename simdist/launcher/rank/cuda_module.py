@@ -16,6 +16,8 @@ from simdist.launcher.rank.cuda_device import CudaDevice, DeviceProperties
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState
 from simdist.launcher.rank.cuda_patches import choose_by_caller
 
+#: The version that scripts and torch's loggers are told. Scripts compare it with 2.10 before they use bfloat16.
+_NCCL_VERSION = (2, 28, 0)
 #: Counters of device memory, of which none is ever allocated.
 _MEMORY_COUNTERS = ("memory_allocated", "max_memory_allocated", "memory_reserved", "max_memory_reserved")
 #: Functions that manage the caching allocator, the driver or a profiler, and have no effect on results.
@@ -50,6 +52,7 @@ def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: Shard
     for graph in (cuda.CUDAGraph, cuda.graph, getattr(accelerator, "Graph", cuda.CUDAGraph)):
         graph.__new__ = _reject_graph  # type: ignore[method-assign]  # they remain classes, for annotations
     vars(cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop", "range_start", "range_end", "mark"), _ignore))
+    vars(cuda.nccl).update(version=lambda: _NCCL_VERSION)
     vars(cuda.profiler).update(start=_ignore, stop=_ignore)
     # With a CUDA build of torch, this would choose the GPU for default meshes and barriers.
     torch._C._get_accelerator = lambda check=False: torch.device("cpu")  # type: ignore[misc]

@@ -10,12 +10,14 @@ from __future__ import annotations
 import re
 import sys
 import traceback
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
@@ -32,7 +34,8 @@ _NOTE = (
 _FLEX_NOTE = "FlexAttention ran unfused, so its compute time includes masked blocks and float32 scores"
 _KERNEL_ADVICE = (
     "simdist launch runs on the CPU, where Triton kernels, CUDA extensions and other code that needs a GPU cannot run. "
-    "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false"
+    "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false. "
+    "A package that the script imports but does not use only has to be installed"
 )
 _KERNEL_PACKAGES = ("triton", "flash_attn", "flash_attn_interface", "apex", "transformer_engine", "cupy", "cutlass")
 #: Messages of missing drivers and toolkits, and of operators that have no CPU kernel or check their tensors' device.
@@ -52,6 +55,7 @@ def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
     redirect_tensors(device)
     _redirect_distributed(device, context.spec.cuda_available)
     _redirect_mixed_precision(device)
+    rewrite_arguments(torch.nn.attention, "sdpa_kernel", lambda x: _allow_cpu_attention(x) if device.used else None)
 
 
 def explain_gpu_failure(failure: BaseException) -> str | None:
@@ -75,7 +79,12 @@ def _replace_device_classes() -> None:
         setattr(torch, name, make_class_proxy(original, choose_by_caller(recording, original)))
     for name, module in list(sys.modules.items()):
         if name.startswith("torch.optim.") and "_get_capturable_supported_devices" in vars(module):
-            vars(module)["_get_capturable_supported_devices"] = lambda supports_xla=True: ["cpu"]
+            vars(module)["_get_capturable_supported_devices"] = _list_capturable_devices
+
+
+def _list_capturable_devices(supports_xla: bool = True) -> list[str]:
+    # Not a lambda, because importing torch.distributed.optim compiles it with TorchScript.
+    return ["cpu"]
 
 
 def _unfuse_flex_attention(notes: list[str]) -> None:
@@ -93,7 +102,14 @@ def _unfuse_flex_attention(notes: list[str]) -> None:
 
     rewrite_arguments(flex_attention, "_apply_kernel_options", hide_device)
     vars(flex_attention).update(flex_attention_hop=attend, _validate_device=lambda query, key, value: None)
-    vars(flex_attention).get("_WARNINGS_SHOWN", set()).add("flex_attention_performance")
+    vars(flex_attention).update(_FLEX_ATTENTION_DISABLE_COMPILE_DEBUG=True, setup_compilation_env=nullcontext)
+
+
+def _allow_cpu_attention(arguments: dict[str, Any]) -> None:
+    """Add the CPU's kernels to the choice of ``sdpa_kernel``, which may name only cuDNN's or the efficient one."""
+    kinds, chosen = torch.nn.attention.SDPBackend, arguments["backends"]
+    if kinds.MATH not in (chosen := chosen if isinstance(chosen, list) else [chosen]):
+        arguments["backends"] = [*chosen, kinds.FLASH_ATTENTION, kinds.MATH]
 
 
 def _redirect_distributed(device: CudaDevice, available: bool) -> None:
@@ -110,6 +126,11 @@ def _redirect_distributed(device: CudaDevice, available: bool) -> None:
     def translate_mesh(arguments: dict[str, Any]) -> None:
         arguments["device_type"] = device.translate_type(arguments["device_type"])
 
+    def translate_fsdp1(arguments: dict[str, Any]) -> None:
+        if device.used or is_cuda(arguments["device_id"]):
+            arguments["device_id"] = device.translate("cuda")
+
+    rewrite_arguments(FullyShardedDataParallel, "__init__", translate_fsdp1)
     rewrite_arguments(c10d, "init_process_group", choose_backend)
     rewrite_arguments(torch.nn.parallel.DistributedDataParallel, "__init__", drop_devices)
     rewrite_arguments(dist.DeviceMesh, "__init__", translate_mesh)

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.nn.attention.flex_attention import create_block_mask, flex_attention
@@ -186,7 +187,8 @@ def check_flex_attention():
     x = torch.randn(1, 2, 8, 16, device=DEVICE, requires_grad=True)
     mask = create_block_mask(lambda batch, head, query, key: query >= key, None, None, 8, 8, device=DEVICE)
     flexible = torch.compile(flex_attention)(x, x, x, block_mask=mask)
-    plain = nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True)
+    with nn.attention.sdpa_kernel(nn.attention.SDPBackend.CUDNN_ATTENTION):
+        plain = nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True)
     torch.testing.assert_close(*[(y, torch.autograd.grad(y.square().sum(), x)) for y in (flexible, plain)], atol=1e-4, rtol=0)
 
 
@@ -195,6 +197,22 @@ def check_pipeline():
     schedule, x = ScheduleGPipe(stage, 4, loss_fn=nn.functional.mse_loss), torch.ones(4, 8, device=DEVICE)
     schedule.step(*[x] * (RANK == 0), target=x if RANK == 3 else None)
     assert model[0].weight.grad.any()
+
+
+def check_fsdp1():
+    model, reference = FullyShardedDataParallel(build_model(), device_id=torch.cuda.current_device()), build_model()
+    for each in (model, reference):
+        each(torch.ones(2, 8, device=DEVICE)).sum().backward()
+        torch.optim.SGD(each.parameters(), 0.1).step()
+    torch.testing.assert_close(model(torch.ones(8)), reference(torch.ones(8)))
+
+
+def check_checkpoint():
+    state = fully_shard(build_model().cuda()).state_dict()
+    dcp.save(state, checkpoint_id=Path(sys.argv[1], "checkpoint"))
+    loaded = {name: torch.zeros_like(x) for name, x in state.items()}
+    dcp.load(loaded, checkpoint_id=Path(sys.argv[1], "checkpoint"))
+    assert all(torch.equal(loaded[name].to_local(), x.to_local()) for name, x in state.items())
 
 
 def check_graphs():
