@@ -6,13 +6,13 @@ import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode_temporarily
 
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import to_matmul_dtype
@@ -22,6 +22,8 @@ from simdist.workloads.flops.operation import Formula, make_operation
 
 #: Namespaces of operators that communicate, copy or annotate.
 _FREE_NAMESPACES = ("c10d", "_c10d_functional", "_c10d_functional_autograd", "_dtensor", "fsdp", "profiler")
+#: Optimizers whose updates are elementwise, and so have no FLOPs to count. A subclass may do more.
+_ELEMENTWISE_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
 
 
 class ComputeMeter(ABC):
@@ -56,6 +58,10 @@ class ComputeMeter(ABC):
     @abstractmethod
     def add_update(self, memory_bytes: float) -> None:
         """Add the elementwise part of an optimizer step, which reads and writes ``memory_bytes``."""
+
+    def watch_update(self, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
+        """Return the context in which to run an optimizer's step that has no closure."""
+        return nullcontext()
 
     def list_notes(self) -> list[str]:
         """Return the limits of the measurement that the user should know."""
@@ -128,6 +134,13 @@ class FlopMeter(ComputeMeter):
 
     def add_update(self, memory_bytes: float) -> None:
         self._update_bytes += memory_bytes
+
+    def watch_update(self, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
+        """Stop counting during an elementwise update, which holds most of a step's operators."""
+        has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+        if type(optimizer) not in _ELEMENTWISE_OPTIMIZERS or has_hooks:
+            return nullcontext()
+        return _pop_mode_temporarily() if _get_current_dispatch_mode() is self._mode else nullcontext()
 
     def list_notes(self) -> list[str]:
         if not self._mode.unknown:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any, SupportsFloat
 
 import torch
@@ -37,6 +38,7 @@ class StepTracker:
         self._updated = self._explicit = self._uses_modules = False
         self._depth, self._outer_phase = 0, ("forward", "")
         self._forward_hook: RemovableHandle | None = None
+        self._update = ExitStack()
 
     def install(self) -> None:
         """Register the hooks on all optimizers and modules."""
@@ -106,8 +108,11 @@ class StepTracker:
             self._outer_phase = meter.purpose, meter.method
             meter.purpose, meter.method = "optimizer", type(optimizer).__name__.lower()
         self._depth += 1
+        if all(x is None for x in (*args[1:], *kwargs.values())):  # a closure would run the model
+            self._update.enter_context(meter.watch_update(optimizer))
 
     def _after_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        self._update.close()
         self._depth -= 1
         if self._depth:  # a wrapper has called another optimizer
             return
