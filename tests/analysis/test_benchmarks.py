@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -33,6 +34,7 @@ from analysis.benchmarks.report import missed
 from analysis.benchmarks.sides import federated_data
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
+from analysis.benchmarks.sides.report import sum_descendant_pss
 from simdist.engines.engine import LocalEngine
 from simdist.program.state_serialization import iter_tensors
 from simdist.runs.builders import build_engine, build_job, build_task
@@ -137,6 +139,21 @@ def _alive(process: int) -> bool:
         return False
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_summed_memory_includes_all_descendants_and_counts_shared_pages_once() -> None:
+    """A child fills 100 MB and forks twice. Then each of the three fills 30 MB of its own."""
+    code = (
+        "import os, sys\n"
+        "if not os.fork():\n"
+        "    shared = b'x' * 100_000_000; os.fork() or os.fork(); own = b'y' * 30_000_000; os.write(1, b'.')\n"
+        "sys.stdin.read()"
+    )
+    with subprocess.Popen([sys.executable, "-S", "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as root:
+        assert root.stdout is not None
+        assert root.stdout.read(3) == b"..."
+        assert 190e6 < sum_descendant_pss(root.pid) < 230e6
+
+
 def test_a_tuned_side_gets_what_its_choice_prints_and_asks_once(tmp_path: Path) -> None:
     log = tmp_path / "log"
     choice = ("-c", f"open({str(log)!r}, 'a').write('x'); " + said(arguments=["7"]))
@@ -157,7 +174,7 @@ def test_a_side_runs_and_is_prepared_in_its_own_source_tree(tmp_path: Path) -> N
 
 def test_every_case_has_its_targets_and_describes_its_sides() -> None:
     targets = {q.what: q.limit for case in all_cases(FULL).values() for q in case.questions if q.limit is not None}
-    ratios = [0.05, 0.05, *[0.1] * 22, 1 / 3, 0.5, 0.5, 1.0, 1.0, 1.15, 1.2, 1.25, 1.25, 1.3, 1.3, 1.35, 1.4]
+    ratios = [0.05, 0.05, *[0.1] * 22, 1 / 3, *[0.5] * 8, *[1.0] * 8, 1.15, 1.2, 1.25, 1.25, 1.3, 1.3, 1.35, 1.4]
     limits = [*ratios, *[1.5] * 7, *[2.0] * 4, 4.0, 5.0, 20.0, *[1.5e9] * 4]
     assert sorted(targets.values()) == limits, targets
     for size in (FULL, QUICK):

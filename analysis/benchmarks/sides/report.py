@@ -7,6 +7,8 @@ import os
 import resource
 import sys
 import time
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 
@@ -21,6 +23,25 @@ def peak_rss_bytes() -> int:
     """Return this process's peak resident set size."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
+
+
+def sum_descendant_pss(pid: int) -> int:
+    """Return the summed proportional set size of a process's descendants, in bytes. Needs Linux.
+
+    A page that several processes share is divided among them, so the sum counts it once.
+    """
+    children: dict[int, list[int]] = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has ended
+            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(stat.parent.name))
+    total, pending = 0, list(children.get(pid, ()))
+    while pending:
+        pending += children.get(child := pending.pop(), ())
+        with suppress(ProcessLookupError, FileNotFoundError):
+            lines = Path(f"/proc/{child}/smaps_rollup").read_text(encoding="utf-8").splitlines()
+            total += sum(1024 * int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+    return total
 
 
 def report(**values: Any) -> None:
