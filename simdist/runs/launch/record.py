@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
-from simdist.communication.descriptors import StepOps, StreamOp
+from simdist.communication.descriptors import ComputeOp, StepOps, StreamOp
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
 from simdist.engines.event.step_replay import StepReplay
+from simdist.errors import InputError
 from simdist.launcher.protocol import StepRecord
 from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.timing_builders import build_step_simulator, build_timeline
+from simdist.runs.timing_builders import build_compute, build_step_simulator, build_timeline
 from simdist.scenario.timing_config import Conditions
+from simdist.timing.compute.roofline import check_units
 
 
 class LaunchRecord:
@@ -30,7 +33,9 @@ class LaunchRecord:
 
     def __init__(self, conditions: Conditions, add_row: Callable[[dict[str, Any]], None]) -> None:
         workers, timeline = conditions.workers, build_timeline(conditions)
-        self.simulator = build_step_simulator(conditions)
+        self._compute, self._passes = build_compute(conditions), tuple[ComputeOp, ...]()
+        check_units(self._compute.profile or {}, [""], self._compute.source)
+        self.simulator = build_step_simulator(conditions, self._compute)
         self.log, self.ledger = EventLog(workers), Ledger(conditions.mesh.shape, self.simulator.plans)
         self.accounting = StepAccounting(self.ledger, timeline, workers, self._complete_row)
         self.step_counts = [0] * workers
@@ -67,7 +72,8 @@ class LaunchRecord:
             DeadlockError: If the ranks would wait for each other on the simulated network.
         """
         for rank in list(self._latest):
-            self._commit(rank)
+            with nullcontext() if complete else suppress(InputError):
+                self._commit(rank)
         if complete:
             self.log.ended.update(range(len(self.step_counts)))
             self._replay.run()
@@ -83,6 +89,8 @@ class LaunchRecord:
 
     def _commit(self, rank: int) -> None:
         if (latest := self._latest.pop(rank, None)) is not None:
+            if self._compute.profile is not None:  # a step that it does not fit must stay out of the log
+                self._passes = self._compute.check_same_passes(self._look_up(latest[0]), self._passes)
             self.step_counts[rank] += 1
             # A report is filed under the number of waves before it, so even an empty step needs one.
             self.log.wave_indices[rank].extend(latest[0] or self._intern(((StreamOp(),),)))

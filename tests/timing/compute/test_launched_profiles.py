@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Any
+
 import pytest
 
 from simdist.communication.descriptors import ComputeOp, StepOps, StreamOp
 from simdist.errors import InputError
+from simdist.launcher.protocol import StepRecord
+from simdist.runs.launch.record import LaunchRecord
+from simdist.scenario.launch_settings import LaunchSettings, configure_launch
 from simdist.timing.compute.roofline import ComputeModel
 
 MODEL = ComputeModel(1e9, (1.0,), profile={("forward", None): 1.0, ("backward", None): 4.0}, source="times.yaml")
@@ -29,7 +35,24 @@ def test_steps_with_other_totals_are_rejected(forward: list[float], backward: li
         MODEL.check_same_passes(build_step(forward, backward), known)
 
 
-def test_times_per_unit_are_rejected() -> None:
-    model = ComputeModel(1e9, (1.0,), profile={("forward", "blocks.0"): 1.0})
+def configure(folder: Path, profile: str) -> LaunchSettings:
+    (folder / "times.yaml").write_text(profile)
+    return configure_launch({"script": "train.py"}, 2, {"compute.profile": str(folder / "times.yaml")})
+
+
+def test_the_steps_before_an_evaluation_are_kept(tmp_path: Path) -> None:
+    rows: list[dict[str, Any]] = []
+    record = LaunchRecord(configure(tmp_path, "forward: 1\nbackward: 4\n"), rows.append)
+    steps = build_step([100], [200]), build_step([100, 100], [200])
+    for structure in (0, 0, 1):
+        for rank in range(2):
+            record.add(StepRecord(rank, structure, steps[structure], {}))
+    with pytest.raises(InputError, match=r"compute\.profile"):
+        record.add(StepRecord(1, 0, None, {}))
+    record.finish(complete=False)
+    assert [row["simulated_seconds"] for row in rows] == [5.0, 10.0]
+
+
+def test_times_per_unit_are_rejected_before_the_launch(tmp_path: Path) -> None:
     with pytest.raises(InputError, match=r"forward\.blocks\.0.*total"):
-        model.step_seconds(build_step([100], [200]))
+        LaunchRecord(configure(tmp_path, "forward: {blocks.0: 1}"), print)
