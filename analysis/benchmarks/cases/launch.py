@@ -4,41 +4,32 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import partial
 from operator import itemgetter
 
-from analysis.benchmarks.case import Case, Question, Round, Sample, Side, Size, Unit, side_command, step_seconds
+from analysis.benchmarks.case import Case, Question, Sample, Side, Size, Unit, side_command, step_seconds
 
-METHODS = {"DDP": "ddp", "FSDP2": "fsdp"}
-RANKS = (4, 8, 32)
-STEPS = 6
-#: Each metric's label, how it is read from a sample, its unit, and the target for simdist's over gloo's.
-METRICS: tuple[tuple[str, Callable[[Sample], float], Unit, float | None], ...] = (
-    ("whole command", itemgetter("wall_seconds"), "s", 1.0),
-    ("steady step", step_seconds, "s", None),
-    ("summed PSS", itemgetter("pss_bytes"), "B", 0.5),
-)
+NAMES = {"ddp": "DDP", "fsdp": "FSDP2"}
+#: The ranks and methods of each command. 32 gloo processes take minutes to import torch, so they do it only once.
+COMMANDS = ((4, ("ddp",)), (4, ("fsdp",)), (8, ("ddp",)), (8, ("fsdp",)), (32, ("ddp", "fsdp")))
+STEPS = 5
 
 
 def case(size: Size) -> Case:
     sides: list[Side] = []
     questions: list[Question] = []
     agree: list[tuple[str, ...]] = []
-    for ranks in RANKS:
-        for name, method in METHODS.items():
-            label = f"{name}, {ranks} ranks"
-            ours, gloo = f"launch, {label}", f"gloo, {label}"
-            command = partial(side_command, "launchers", method, ranks, STEPS, "{scratch}")
-            sides += [
-                Side(ours, command("simdist"), "simdist launch with its defaults, to the finished folder", threads=1),
-                Side(gloo, command("torchrun"), "torchrun, with gloo on loopback", threads=1),
-            ]
-            agree.append((gloo, ours))
-            for what, read, unit, limit in METRICS:
-                questions += [
-                    Question(f"{ours}: {what}", partial(_read_side, read, ours), unit),
-                    Question(f"{ours}: {what} over gloo", partial(_divide_sides, read, ours, gloo), "x", limit),
-                ]
+    for ranks, methods in COMMANDS:
+        label = f"{' and '.join(NAMES[method] for method in methods)}, {ranks} ranks"
+        ours, gloo = pair = f"launch, {label}", f"gloo, {label}"
+        command = side_command("launchers", ",".join(methods), ranks, STEPS, "{scratch}")
+        sides += [
+            Side(ours, (*command, "simdist"), "simdist launch with its defaults, to the finished folder", threads=1),
+            Side(gloo, (*command, "torchrun"), "torchrun, with gloo on loopback", threads=1),
+        ]
+        agree.append(pair)
+        questions += compare_sides(f"{ours}: whole command", pair, itemgetter("wall_seconds"), "s", 1.0)
+        for method in methods:
+            questions += compare_training(method, ranks, pair)
     missing = None if sys.platform == "linux" else "needs Linux, to read the proportional set size"
     return Case(
         name="launch",
@@ -51,9 +42,21 @@ def case(size: Size) -> Case:
     )
 
 
-def _read_side(read: Callable[[Sample], float], side: str, found: Round) -> float:
-    return read(found[side])
+def compare_training(method: str, ranks: int, pair: tuple[str, str]) -> list[Question]:
+    """Return the metrics for one method's step time and memory."""
+    label = f"launch, {NAMES[method]}, {ranks} ranks"
+    return [
+        *compare_sides(f"{label}: steady step", pair, lambda sample: step_seconds(sample[method]), "s", None),
+        *compare_sides(f"{label}: summed PSS", pair, lambda sample: sample[method]["pss_bytes"], "B", 0.5),
+    ]
 
 
-def _divide_sides(read: Callable[[Sample], float], side: str, base: str, found: Round) -> float:
-    return read(found[side]) / read(found[base])
+def compare_sides(
+    what: str, pair: tuple[str, str], read: Callable[[Sample], float], unit: Unit, limit: float | None
+) -> list[Question]:
+    """Return metrics for a value of the first side, and for its ratio to the second's, whose target is ``limit``."""
+    ours, gloo = pair
+    return [
+        Question(what, lambda found: read(found[ours]), unit),
+        Question(f"{what} over gloo", lambda found: read(found[ours]) / read(found[gloo]), "x", limit),
+    ]

@@ -1,7 +1,7 @@
 """A ``torch.distributed`` script that runs unchanged under torchrun and ``simdist launch``.
 
-``distributed_script.py METHOD STEPS STORE PID`` trains the GPT of the fidelity experiments. Rank 0 prints its step
-times and losses, and the memory of all descendants of the process ``PID``.
+``distributed_script.py METHODS STEPS STORE PID`` trains the GPT of the fidelity experiments with each method of a
+comma-separated list. Rank 0 prints its step times and losses, and the memory of all descendants of process ``PID``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
 
@@ -19,10 +20,9 @@ from analysis.benchmarks.sides.report import report, sum_descendant_pss
 from analysis.fidelity.training.methods import Training
 
 
-def main(method: str, steps: int, store: str, ancestor: int) -> None:
-    rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=world)
-    training = Training.of(method, rank, world)
+def train(method: str, steps: int, ancestor: int) -> dict[str, Any]:
+    """Return this rank's step times and losses, and on rank 0 the memory."""
+    training = Training.of(method, dist.get_rank(), dist.get_world_size())
     seconds, losses = [], []
     for _ in range(steps):
         began = time.perf_counter()
@@ -34,11 +34,19 @@ def main(method: str, steps: int, store: str, ancestor: int) -> None:
     # Reading the memory map takes time, so it is done once, while all ranks hold the activations of a forward pass.
     loss = training.forward()
     dist.barrier()
-    if rank == 0:
-        report(step_seconds=seconds, losses=losses, pss_bytes=sum_descendant_pss(ancestor))
+    pss = sum_descendant_pss(ancestor) if dist.get_rank() == 0 else None
     dist.barrier()
+    return {"step_seconds": seconds, "losses": losses, "pss_bytes": pss}
+
+
+def main(methods: list[str], steps: int, store: str, ancestor: int) -> None:
+    rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=world)
+    results = {method: train(method, steps, ancestor) for method in methods}
+    if rank == 0:
+        report(losses=[loss for result in results.values() for loss in result["losses"]], **results)
     dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), sys.argv[3], int(sys.argv[4]))
+    main(sys.argv[1].split(","), int(sys.argv[2]), sys.argv[3], int(sys.argv[4]))

@@ -27,13 +27,13 @@ LAUNCHERS = {"torchrun": build_torchrun, "simdist": build_simdist}
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method")
+    parser.add_argument("methods")
     parser.add_argument("workers", type=int)
     parser.add_argument("steps", type=int)
     parser.add_argument("scratch", type=Path)
     parser.add_argument("launcher", choices=sorted(LAUNCHERS))
     given = parser.parse_args()
-    script = [SCRIPT, given.method, given.steps, given.scratch / "store", os.getpid()]
+    script = [SCRIPT, given.methods, given.steps, given.scratch / "store", os.getpid()]
     done = subprocess.run(
         [sys.executable, *LAUNCHERS[given.launcher](given.workers, given.scratch), *map(str, script)],
         env={**os.environ, "GLOO_SOCKET_IFNAME": "lo", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
