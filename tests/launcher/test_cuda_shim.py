@@ -65,6 +65,7 @@ def test_the_cuda_branch_records_the_same_steps_as_the_fallback_until_a_cuda_ker
         ("torch.utils.cpp_extension", OSError("CUDA_HOME environment variable is not set"), True),
         ("train", ImportError("libcudart.so.12: cannot open shared object file"), True),
         ("train", RuntimeError("x must be a CUDA tensor"), True),
+        ("train", ImportError("use_triton=True requires a package"), True),
         ("train", ModuleNotFoundError("No module named 'tiktoken'", name="tiktoken"), False),
         ("train", ValueError("expected 3 dims"), False),
     ],

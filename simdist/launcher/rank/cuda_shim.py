@@ -40,7 +40,7 @@ _KERNEL_ADVICE = (
 _KERNEL_PACKAGES = ("triton", "flash_attn", "flash_attn_interface", "apex", "transformer_engine", "cupy", "cutlass")
 #: Messages of missing drivers and toolkits, and of operators that have no CPU kernel or check their tensors' device.
 _KERNEL_FAILURE = re.compile(
-    r"real CUDA device|CUDA_HOME|nvcc|libcud|NVIDIA driver|with CUDA enabled|from the 'CPU' backend|is_cuda"
+    r"real CUDA device|triton|CUDA_HOME|nvcc|libcud|NVIDIA driver|with CUDA enabled|from the 'CPU' backend|is_cuda"
     r"|(must be|expected|requires?|only (supports?|works?))\b.*\b(CUDA|GPU)\b",
     re.IGNORECASE,
 )
