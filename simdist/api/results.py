@@ -78,13 +78,24 @@ class Run:
         """The status, final losses and totals of the run (``summary.json``)."""
         return self.record.summary
 
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The contents of ``scenario.yaml`` as plain data, for a scenario or a launched script. Nothing is imported."""
+        return self.record.saved
+
     @cached_property
     def scenario(self) -> Scenario:
         """The resolved scenario, which :func:`simdist.run` accepts. Accessing it imports any user code it names.
 
         Raises:
-            InputError: if the scenario refers to untrusted code stored with the folder (SECURITY.md).
+            InputError: if the scenario refers to untrusted code stored with the folder (SECURITY.md), or the
+                run is a launched script's.
         """
+        if self.record.launched:
+            raise InputError(
+                f"got {str(self.folder)!r}, the run of a launched script, which has no Scenario; its settings are in "
+                "run.settings, and simdist.run(run.folder) repeats it"
+            )
         with block_bundled_imports(self._training_folder, trusted=self._trusted):
             return Scenario.from_dict(self.record.saved)
 
@@ -93,8 +104,14 @@ class Run:
         """The final model's state dict: its parameters and buffers under its own names and shapes.
 
         Raises:
-            InputError: if another process ran the training and the folder has no final parameters.
+            InputError: if another process ran the training and the folder has no final parameters, or the run is
+                a launched script's.
         """
+        if self.record.launched:
+            raise InputError(
+                f"got {str(self.folder)!r}, the run of a launched script, whose parameters simdist does not store; "
+                "expected the script to save them"
+            )
         if self._parameters is None:
             from simdist.runs.final_model import load_saved_model
             from simdist.runs.final_parameters import load_final_parameters

@@ -13,6 +13,7 @@ from simdist.errors import InputError, RunError
 from simdist.files.import_trust import block_bundled_imports
 from simdist.files.remote import is_url
 from simdist.machine.signals import reset_interrupt_state
+from simdist.machine.terminal import print_notice
 from simdist.registry import reject_during_import
 from simdist.results.io.output_folder import create_unique_folder
 from simdist.results.io.run_reader import read_run
@@ -22,6 +23,8 @@ from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
+from simdist.scenario.launch_loading import load_launch
+from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import extend_sweep, load, load_scenario, override
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Settings
@@ -51,6 +54,7 @@ def run(
 
     Args:
         scenario: a scenario, or the path of a Python file that defines ``scenario()``, a YAML file or a run folder.
+            The folder of a launched script repeats that launch, without ``steps`` and ``on_step``.
         out: a new folder for the results. Defaults to ``runs/NAME``, with a numeric suffix if that exists, so that a
             notebook cell can be rerun.
         steps: overrides the scenario's number of steps.
@@ -69,6 +73,13 @@ def run(
     """
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
     with api_call_context("run", scenario, changes, trust):
+        if not isinstance(scenario, Scenario) and (launch := load_launch(scenario, settings or {})) is not None:
+            for name, value in (("steps", steps), ("on_step", on_step)):
+                if value is not None:
+                    raise InputError(
+                        f"{name}: got {value!r} for a launched script, which runs its own loop; expected None"
+                    )
+            return _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track)
         base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
         resolved = override(base, changes)
         from simdist.runs import runner
@@ -83,6 +94,20 @@ def run(
                 hooks=RunCallbacks(on_step, final_parameters.update, track),
             )
     return Run(read_run(folder), final_parameters or None, asked=True)
+
+
+def _repeat_launch(
+    source: StrPath, settings: LaunchSettings, out: Path | None, ray_address: str | None, track: str | Sequence[str]
+) -> Run:
+    from simdist.runs.launch.driver import launch_script
+    from simdist.runs.relaunch import check_relaunch
+    from simdist.tracking.exporter import Exporter
+
+    check_relaunch(source, settings, print_notice)
+    export = Exporter(track, lambda run, warning: print_notice(warning))
+    folder = launch_script(settings, out, ray_address=ray_address, log=print_notice)
+    export(folder)
+    return Run(read_run(folder), None, asked=True)
 
 
 def resume(

@@ -11,9 +11,13 @@ from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.files.yaml_io import dump_yaml
 from simdist.runs.builders import build_job, build_task
+from simdist.runs.relaunch import describe_command
 from simdist.runs.sweep.naming import value_label
 from simdist.runs.sweep.runner import expand_sweep
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario, Sweep
+from simdist.scenario.launch_loading import load_launch
+from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, parse_set, read_data
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.settings import StudySettings, TuningSettings
@@ -50,6 +54,8 @@ def check_command(path: str, overrides: Sequence[str], trusted: bool = False) ->
 
 def _check_file(path: str, overrides: Sequence[str]) -> str:
     """Validate every scenario, sweep and study in a file or, with ``overrides``, only the one that they apply to."""
+    if (launch := load_launch(path, parse_set(overrides))) is not None:
+        return check_launch(launch)
     if overrides:
         loaded = load(path, overrides)
         return check_sweep(loaded) if isinstance(loaded, Sweep) else check_scenario(loaded)
@@ -63,6 +69,20 @@ def _check_file(path: str, overrides: Sequence[str]) -> str:
     ]
     # Print the first definition in full and only the summary comments of the others.
     return "\n".join([text, *(line for other in others for line in other.splitlines() if line.startswith("# "))])
+
+
+def check_launch(settings: LaunchSettings) -> str:
+    """Validate a launch without reading its script, and return it as YAML followed by the command as a comment.
+
+    Raises:
+        InputError: if the network or compute settings do not fit the ranks.
+    """
+    build_step_simulator(settings)
+    script = settings.launch
+    lines = [f"# workers: {settings.workers}", f"# each runs: {describe_command(script)}"]
+    if not Path(script.directory, "" if script.module else script.script).exists():
+        lines.append("# note: that path does not exist here; set launch.directory or launch.script to run it")
+    return settings.to_yaml() + "\n".join(lines)
 
 
 def check_scenario(scenario: Scenario) -> str:

@@ -13,6 +13,8 @@ from rich.console import Console
 
 from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
+from simdist.results.compare.loss_metrics import lacks_loss
+from simdist.results.compare.timings import mean_step_seconds
 from simdist.results.compare.warnings import describe_mesh_changes, describe_revisions
 from simdist.results.config_diff import diff_configs
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
@@ -27,6 +29,7 @@ METRIC_ROWS: Sequence[tuple[str, str, Callable[[float], str]]] = (
     ("steps", "steps", "{:,}".format),
     ("workers", "workers", "{:,}".format),
     ("simulated_seconds", "simulated time", format_time),
+    ("step_seconds", "time per step", format_time),
     ("compute_seconds_per_step", "compute per step", format_time),
     ("exposed_comm_seconds_per_step", "exposed comm per step", format_time),
     ("hidden_comm_seconds_per_step", "hidden comm per step", format_time),
@@ -56,6 +59,10 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     settings = diff_configs(first.scenario, second.scenario)
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
+    if numbers["step_seconds"] == (None, None):  # only launched scripts have it
+        del numbers["step_seconds"]
+    else:
+        numbers["step_seconds"] = mean_step_seconds(first, first.steps), mean_step_seconds(second, second.steps)
     numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step
     purposes = dict.fromkeys([*first.bytes_by_purpose, *second.bytes_by_purpose])
     sent = {key: (first.bytes_by_purpose.get(key, 0.0), second.bytes_by_purpose.get(key, 0.0)) for key in purposes}
@@ -63,6 +70,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     machines = {
         key: pair for part in ENVIRONMENT_SECTIONS for key, pair in _environment_diff(part, first, second).items()
     }
+    if first.launched or second.launched:  # a script's parameters and data are unknown, not equal
+        hashes = {title: pair for title, pair in hashes.items() if None not in pair}
     first_difference = _first_loss_difference(first, second)
 
     console = Console()
@@ -80,7 +89,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     else:
         print("\nThe settings are the same.")
     print("\nResults")
-    rows = [_row(title, numbers[key], write) for key, title, write in METRIC_ROWS if numbers[key] != (None, None)]
+    measured = {key for key, pair in numbers.items() if pair != (None, None)}
+    rows = [_row(title, numbers[key], write) for key, title, write in METRIC_ROWS if key in measured]
     for (purpose, axis), pair in sent.items():
         rows.append(_row(f"  {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
     for table in build_sweep_tables(rows, console.width):
@@ -136,16 +146,25 @@ def _first_loss_difference(first: Run, second: Run) -> int | None:
     """Return the first step at which the training losses differ, or None if all common steps agree."""
     a, b = first.steps["train_loss"], second.steps["train_loss"]
     common = min(len(a), len(b))
-    unequal = np.flatnonzero((a[:common] != b[:common]) & ~(np.isnan(a[:common]) & np.isnan(b[:common])))
+    a, b = a[:common], b[:common]
+    # A script may log its loss in only some steps.
+    skipped = np.isnan(a) | np.isnan(b) if first.launched or second.launched else np.isnan(a) & np.isnan(b)
+    unequal = np.flatnonzero((a != b) & ~skipped)
     return int(first.steps["step"][unequal[0]]) if len(unequal) else None
 
 
 def _describe_losses(first_difference: int | None, first: Run, second: Run) -> str:
+    if silent := [run.label for run in (first, second) if lacks_loss(run, "training")]:
+        return f"training losses: not recorded in {' and '.join(silent)}"
+    steps = [run.steps["step"][~np.isnan(run.steps["train_loss"])] for run in (first, second)]
+    common = np.intersect1d(*steps) if first.launched or second.launched else first.steps["step"]
     if first_difference is None:
-        return "training losses: identical in all common steps"
+        return f"training losses: {'identical in all' if len(common) else 'recorded in no'} common steps"
     index = int(np.searchsorted(first.steps["step"], first_difference))
     a, b = first.steps["train_loss"][index], second.steps["train_loss"][index]
-    before = "different from the first step:" if index == 0 else f"identical up to step {first_difference - 1}, then"
+    equal = common[common < first_difference]
+    start = "different from the first step:" if index == 0 else f"different from step {first_difference}:"
+    before = f"identical up to step {equal[-1]:.0f}, then" if len(equal) else start
     return f"training losses: {before} {a:.9g} and {b:.9g}"
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +48,13 @@ def parse_wire(texts: Sequence[str]) -> dict[str, str]:
 
 
 def run_launch(
-    settings: LaunchSettings, out: Path | None, ray_address: str | None, *, quiet: bool, as_json: bool
+    settings: LaunchSettings,
+    out: Path | None,
+    ray_address: str | None,
+    *,
+    quiet: bool,
+    as_json: bool,
+    shown: Callable[[Path], str] = str,
 ) -> dict[str, Any]:
     """Launch the script, print the answer, and return the ``--json`` result."""
     # With --json, standard output must hold nothing else.
@@ -56,10 +62,15 @@ def run_launch(
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
     if not quiet:
         print("\n" + describe_launch(summary, settings))
-        retime = format_command("retime", folder, "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
+        retime = format_command(
+            "retime",
+            shown(folder),
+            "--over",
+            "network.bandwidth=10Mbit/s,1Gbit/s",
+        )
         print(f"`{retime}` tries other networks")
-    print(f"Run folder: {folder}")
-    return {"folder": str(folder), **summary}
+    print(f"Run folder: {shown(folder)}")
+    return {"folder": shown(folder), **summary}
 
 
 def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str:

@@ -12,6 +12,7 @@ from simdist.named_config import ComponentKind
 from simdist.registry import get_doc_summary
 from simdist.results.formats.markdown import format_markdown_table
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
+from simdist.scenario.launch_settings import ScriptSettings
 from simdist.scenario.schema_docs import SettingDoc, describe_settings
 from simdist.timing.compute.settings import STRAGGLERS
 
@@ -57,7 +58,7 @@ def render_reference() -> str:
     """Return the Markdown source of the settings reference."""
     idle = _markdown(("key", "has no effect when"), [(f"`{key}`", when) for key, when in NO_EFFECT_CONDITIONS.items()])
     common = [_table(describe_settings(Scenario)), "\n## Keys that can have no effect\n", idle]
-    return "\n".join([HEAD, *common, *_kinds(), "## Codecs\n", *_codecs()])
+    return "\n".join([HEAD, *common, *_kinds(), "## Codecs\n", *_codecs(), *_launch()])
 
 
 def _kinds() -> Iterator[str]:
@@ -83,6 +84,15 @@ def _codecs() -> Iterator[str]:
         )
         rows.append((f"`{name}`", get_doc_summary(cls), settings))
     yield _markdown(("codec", "description", "settings"), rows) + "\n"
+
+
+def _launch() -> Iterator[str]:
+    yield "## Launched scripts\n"
+    yield (
+        "Set under `launch`. A [launched script](launch.md) also takes `name`, `label`, `seed`, `network`, `compute`,\n"
+        "`overlap` and `engine`; `mesh.replicas` is its number of ranks.\n"
+    )
+    yield _table(describe_settings(ScriptSettings)) + "\n"
 
 
 def _table(keys: Iterable[SettingDoc]) -> str:

@@ -88,6 +88,7 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
         seconds = summary["simulated_seconds"]
         numbers = {
             "simulated": format_time(seconds),
+            **({} if summary.get("step_seconds") is None else {"step": format_time(summary["step_seconds"])}),
             **{title: _format_bytes(sizes.get(key)) for key, title in links.items()},
             "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
             "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),

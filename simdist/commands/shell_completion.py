@@ -15,6 +15,7 @@ from simdist.commands.list_command import KEYS
 from simdist.commands.reference import COMPONENT_CHAPTERS
 from simdist.errors import InputError
 from simdist.scenario import OPTIMIZER, Scenario
+from simdist.scenario.launch_settings import ENCODED_OPS, ScriptSettings
 from simdist.scenario.schema_docs import SettingDoc, describe_settings
 from simdist.workloads.presets import presets
 
@@ -80,6 +81,7 @@ def build_completion_script(shell: str, group: Any) -> str:
     # Candidate values for each option. Options without candidates fall back to file completion.
     keys = scenario_keys()
     values = {"--set": keys, "--over": keys, "--engine": ["inline", "stacked", "ray"]}
+    values["--wire"] = [f"{op}={name}" for op in ENCODED_OPS for name, _ in codecs.items()]
     if shell == "fish":
         return "\n".join(_fish(commands, values))
     with_values = sorted({name for options in commands.values() for name, value in options.items() if value})
@@ -127,6 +129,7 @@ def scenario_keys() -> list[str]:
     """Return all scenario keys as ``KEY=``, or as ``KEY=NAME`` for keys that select a component."""
     keys = [
         *_format_keys("", describe_settings(Scenario)),
+        *_format_keys("launch.", describe_settings(ScriptSettings)),
         *_format_keys("optimizer.auxiliary.", describe_settings(OPTIMIZER.resolve_class("adamw"))),
     ]
     for _, sections, kind in COMPONENT_CHAPTERS:

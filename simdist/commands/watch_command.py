@@ -76,7 +76,8 @@ def _view(path: Path, runs: Sequence[RunStatus], console: Console, most: int) ->
         loss = f"{run.losses[-1]:.4f}" if run.losses else "–"
         line = [render_sparkline(run.losses, curve_width)] if curve_width > 4 else []
         spent = [format_time(run.simulated_seconds), format_size(run.sent_bytes)] if run.step else ["–", "–"]
-        table.add_row(Text(run.name), f"{run.step}/{run.steps}", loss, *line, *spent, _status(run, now))
+        step = f"{run.step}/{run.steps}" if run.steps else str(run.step)
+        table.add_row(Text(run.name), step, loss, *line, *spent, _status(run, now))
     ended, left = sum(run.ended for run in runs), _estimate_time_left(runs, expected_runs, now)
     total = f"{ended} runs have ended"
     if math.isfinite(expected_runs):
@@ -93,13 +94,13 @@ def _status(run: RunStatus, now: float) -> str:
     silent = now - run.heard
     if silent > max(STALL_SECONDS, 3 * run.step_seconds):
         return f"no update for {format_time_left(silent)}"
-    return f"{format_time_left(run.seconds_left(now))} left"
+    return f"{format_time_left(run.seconds_left(now))} left" if run.steps else "running"
 
 
 def _estimate_time_left(runs: Sequence[RunStatus], expected_runs: float, now: float) -> float:
     """Estimate the remaining wall time of all runs from the pace of the active ones, or return 0 if unknown."""
     active = [run for run in runs if run.status == "runs"]
-    if not active or not math.isfinite(expected_runs):
+    if not active or not all(run.steps for run in active) or not math.isfinite(expected_runs):
         return 0.0
     pending = max(0.0, expected_runs - len(runs)) + sum(run.status == "begins" for run in runs)
     run_seconds = sum(run.steps * run.step_seconds for run in active) / len(active)

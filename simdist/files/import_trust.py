@@ -85,6 +85,35 @@ def check_import_allowed(where: str, path: str, *, called: bool = False) -> None
     raise InputError(f"got {path!r}, code that came with the scenario; expected --trust if you trust it")
 
 
+def check_script_allowed(file: Path | None, directory: Path, args: Iterable[str], command: str) -> None:
+    """Check that the active import policy allows a script to run with arguments that a saved scenario gives it.
+
+    Only the user's own scripts pass: files below the working directory that are not installed. Many scripts execute
+    configuration files, so neither ``directory`` nor an argument may lead into a blocked folder.
+
+    Args:
+        file: the script, or None for a module, which can be any installed program.
+        directory: the script's working directory.
+        command: the full command, for messages.
+
+    Raises:
+        InputError: if the policy blocks the script.
+    """
+    gate = _gate.get()
+    if gate is None:
+        return
+    if file is not None and gate.blocked_folders is not None:
+        words = [part for word in args for part in (word, word.partition("=")[2]) if part and "\0" not in part]
+        used = [file, directory, *(directory / word for word in words if os.path.lexists(directory / word))]
+        places = [place for path in used for place in _path_variants(path)]
+        real, libraries = _path_variants(file)[1], [*_install_dirs(), Path(__file__).resolve().parents[1]]
+        own = real.is_relative_to(Path.cwd().resolve()) and not any(map(real.is_relative_to, libraries))
+        if own and not any(place.is_relative_to(folder) for place in places for folder in gate.blocked_folders):
+            return
+    gate.blocked.append(command)
+    raise InputError(f"got {command!r}, a command that the saved run names; expected --trust if you trust it")
+
+
 @contextmanager
 def block_scenario_imports(asked: Any = ()) -> Iterator[ImportPolicy]:
     """Within the context, block imports of code named in a saved config, unless the user also named it in ``asked``.
@@ -120,8 +149,9 @@ def block_bundled_imports(source: str | Path, asked: Any = (), trusted: bool = F
             raise
         blocked = "\n".join(f"  {path}" for path in gate.blocked)
         raise InputError(
-            f"got {str(source)!r}, which references code in its own folder or functions of installed packages. This "
-            f"code would run:\n{blocked}\nexpected --trust: review the code, and add the flag if you trust it"
+            f"got {str(source)!r}, which references code in its own folder or functions of installed packages, or a "
+            f"script outside the working directory. This code would run:\n{blocked}\nexpected --trust: review the "
+            "code, and add the flag if you trust it"
         ) from error
 
 

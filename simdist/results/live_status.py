@@ -82,7 +82,7 @@ class RunStatus:
     Attributes:
         name: the run folder, relative to the monitored path.
         status: ``begins`` (starting), ``runs`` (running), or the status in ``summary.json``.
-        step, steps: the latest step and the total number of steps.
+        step, steps: the latest step and the total number of steps, which is 0 while a launched script runs.
         losses: training losses at evenly spaced steps; only the final loss once the run has ended.
         simulated_seconds, sent_bytes: totals so far; bytes are summed over all workers.
         step_seconds: recent wall-clock time per step; NaN if unknown.
@@ -163,7 +163,8 @@ def _final_status(name: str, found: Summary) -> RunStatus:
 
 
 def _total_steps(folder: Path) -> int:
-    return SavedScenario.model_validate(read_yaml(folder / "scenario.yaml")).steps
+    scenario = SavedScenario.model_validate(read_yaml(folder / "scenario.yaml"))
+    return 0 if scenario.launch else scenario.steps
 
 
 def count_expected_runs(path: Path, runs: Sequence[RunStatus]) -> float:

@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
-from simdist.errors import InputError
+from simdist.errors import InputError, format_command
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json, read_yaml
+from simdist.results.launched_scripts import is_launched
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.observers import RunObserver
@@ -56,6 +57,12 @@ def resume(
     """
     if detect_folder_kind(folder) != "run":
         raise InputError(f"got {str(folder)!r}, which is not a run folder; expected a folder written by `simdist run`")
+    if is_launched(read_yaml(folder / "scenario.yaml")):
+        raise InputError(
+            f"got {str(folder)!r}, the run of a launched script, whose state only the script can save; expected the "
+            "run of a scenario. Use `simdist launch` with the script's own option to load its checkpoint, or start "
+            f"over with `{format_command('run', shown(folder))}`"
+        )
     sections = (*EXECUTION_SECTIONS, *TIMING_SECTIONS, "steps")
     for key in changes:
         if key.partition(".")[0] not in sections and not is_mesh_key(key):

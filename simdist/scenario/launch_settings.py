@@ -11,10 +11,11 @@ from pydantic import Field, field_validator, model_validator
 
 from simdist.engines.settings import EngineSettings
 from simdist.files.yaml_io import dump_yaml
-from simdist.launcher.protocol import ENCODED_OPS, RESERVED_COLUMNS
+from simdist.launcher.protocol import ENCODED_OPS as ENCODED_OPS
+from simdist.launcher.protocol import RESERVED_COLUMNS
 from simdist.scenario.names import FolderName, Label
 from simdist.scenario.overrides import override
-from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting
+from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting, check_overlap_source
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import NonNegativeInt, PositiveInt, Settings
 
@@ -102,6 +103,7 @@ class LaunchSettings(Conditions):
 
     @model_validator(mode="after")
     def _check_sections(self) -> LaunchSettings:
+        check_overlap_source(self.overlap, launched=True)
         if self.mesh.model_copy(update={"workers": None}) != MeshSettings(replicas=self.mesh.replicas):
             raise ValueError(
                 "mesh: got more than replicas; expected only the number of ranks: the script forms its mesh"

@@ -113,6 +113,12 @@ def _read(path: str, prefer: str) -> Scenario | Sweep:
         raise InputError(
             f"got {path!r}, which describes a study; expected a scenario: use `{format_command('study', Path(path))}`"
         )
+    if is_launch(data):
+        raise InputError(
+            f"got {path!r}, which describes a launched script; expected a scenario. To repeat the launch with other "
+            f"arguments or settings, use `{format_command('run', Path(path))} --set KEY=VALUE` once for each; to "
+            "change only the network or device, use `simdist retime`"
+        )
     return validate_settings(Sweep, data, str(file)) if "base" in data else validate_settings(Scenario, data, str(file))
 
 
@@ -155,6 +161,11 @@ def read_data(path: str) -> dict[str, Any]:
 def is_study(data: Mapping[str, Any]) -> bool:
     """Return whether parsed YAML describes a study (tuning followed by a comparison) and not a sweep or scenario."""
     return "base" in data and bool({"tuning", "seeds", "networks", "target", "quick"} & data.keys())
+
+
+def is_launch(data: Mapping[str, Any]) -> bool:
+    """Return whether parsed YAML describes a script for ``simdist launch`` and not a scenario."""
+    return "launch" in data and "workload" not in data
 
 
 def _from_python(file: Path, prefer: str) -> Scenario | Sweep:

@@ -51,6 +51,7 @@ from simdist.scenario.timing_config import (
     MeshSettings,
     NetworkSetting,
     OverlapSetting,
+    check_overlap_source,
     check_timing_config,
 )
 from simdist.scenario.training_checks import check_lockstep, check_training
@@ -157,6 +158,7 @@ class Scenario(Settings):
             run_section_check("attack", self.attack.check_workers, self.mesh.shape.per_stage.workers)
         check_training(self)
         check_timing_config(self, self.schedule.timeless)
+        check_overlap_source(self.overlap, launched=False)
         check_lockstep(self)
         return self
 

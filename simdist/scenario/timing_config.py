@@ -146,6 +146,20 @@ class Conditions(Settings):
         return data
 
 
+def check_overlap_source(overlap: Overlap, launched: bool) -> None:
+    """Raise InputError if the policy cannot simulate a launched script or, without ``launched``, a scenario."""
+    if launched and not overlap.suits_scripts:
+        raise InputError(
+            f"overlap.policy: got {overlap.policy!r} for a launched script, whose own streams decide what overlaps; "
+            "expected 'streams' or 'none'"
+        )
+    if not launched and not overlap.suits_scenarios:
+        raise InputError(
+            f"overlap.policy: got {overlap.policy!r}, which needs the streams that `simdist launch` records; expected "
+            "'none', 'ddp' or 'fsdp' for a scenario"
+        )
+
+
 def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
     """Raise ValueError if the mesh, compute and overlap settings are inconsistent.
 

@@ -88,9 +88,13 @@ def run(
     as_json: JSON = False,
     trust: TRUST = False,
 ) -> dict[str, Any]:
-    """Train once, counting bytes and simulating time."""
+    """Train once, counting bytes and simulating time.
+
+    The folder of a launched script repeats that launch.
+    """
     _preload_ray_workers(changes, engine, ray_address)
     from simdist.files.import_trust import block_bundled_imports
+    from simdist.scenario.launch_loading import load_launch
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(changes, engine)
@@ -98,6 +102,10 @@ def run(
 
     with block_bundled_imports(scenario, [parse_set(overrides), track], trust):
         warn_of_rerun(scenario)
+        if (launch := load_launch(scenario, parse_set(overrides))) is not None:
+            from simdist.commands.relaunch_command import repeat_launch
+
+            return repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
         resolved = load_scenario(scenario, overrides)
         _check_ray_address(resolved, ray_address)
         from simdist.results.io.staging import open_output

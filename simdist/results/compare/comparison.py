@@ -8,15 +8,29 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 
 from simdist.compat.labels import modernize_label
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, sent_per_worker, value_at_targets
+from simdist.results.compare.loss_metrics import (
+    LossKind,
+    Target,
+    choose_target,
+    lacks_loss,
+    sent_per_worker,
+    value_at_targets,
+)
 from simdist.results.compare.methods import Method, find_lower_target, group_methods
 from simdist.results.compare.ranking import Verdict, rank_methods
-from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets, merge_repeated_runs
+from simdist.results.compare.timings import (
+    Timings,
+    collect_timings,
+    log_seconds_to_targets,
+    mean_step_seconds,
+    merge_repeated_runs,
+)
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
 from simdist.results.compare.warnings import list_caveats, list_warnings
 from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished
@@ -115,6 +129,24 @@ class Comparison:
     def has_simulated_time(self) -> bool:
         """Whether the simulated time of every drawn run is positive."""
         return all(run.steps["simulated_seconds"][-1] > 0 for run in self.shown_runs)
+
+    @property
+    def has_scripts(self) -> bool:
+        """Whether any drawn run is a launched script's."""
+        return any(run.launched for run in self.shown_runs)
+
+    @property
+    def lacks_losses(self) -> bool:
+        """Whether all drawn runs are launched scripts that reported no loss, so that only bytes and time compare."""
+        return all(lacks_loss(run, self.target.kind) for run in self.shown_runs)
+
+    @cached_property
+    def step_seconds(self) -> dict[str, dict[str, float]]:
+        """Mean simulated seconds per step, as network name -> method -> seconds, for each of :attr:`networks`."""
+        return {
+            name: {one.label: fmean(mean_step_seconds(run, steps[run]) for run in one.runs) for one in self.shown}
+            for name, steps in self.networks.items()
+        }
 
     @property
     def final_kind(self) -> LossKind:

@@ -15,6 +15,7 @@ from typing import Any
 from simdist.errors import InputError, suggest
 from simdist.results.compare.labels import display_name, format_codec, format_setting
 from simdist.results.config_diff import canonical_json, flatten_config
+from simdist.results.launched_scripts import find_distinct_arguments, format_script, format_words
 
 FlatSettings = Mapping[str, Any]
 
@@ -40,9 +41,18 @@ _SELECTORS = {
     "overlap": "policy",
 }
 #: keys covered by :func:`_primary_parts`
-_PRIMARY_KEYS = re.compile(r"optimizer\.name|wire\..*|(compression\.\w+|schedule)\.(name|codec|rank|every)")
+_PRIMARY_KEYS = re.compile(r"optimizer\.name|(launch\.)?wire\..*|(compression\.\w+|schedule)\.(name|codec|rank|every)")
+_CODEC_KEYS = ("wire.", "launch.wire.")
 #: key prefixes in order of priority for labels; other keys follow
 _KEY_PRIORITY = ("optimizer.", "wire.", "schedule.", "mesh.", "workload.", "network.", "compute.")
+#: format strings for the settings of a launched script that are paths or other literal text, in order of priority
+_VERBATIM = {
+    "launch.version": "version {}",
+    "launch.loss_pattern": "pattern {}",
+    "launch.script": "from {}",
+    "launch.directory": "in {}",
+    "launch.args": "with {}",
+}
 #: dtype -> the codec that is a no-op for it
 _NATIVE = {"float32": "fp32", "float64": "fp64", "bfloat16": "bf16"}
 
@@ -176,7 +186,9 @@ def _name_methods(labels: Sequence[str], choices: Sequence[FlatSettings]) -> lis
 
 
 def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> list[str]:
-    heads = [_primary_parts(one) for one in choices]
+    heads = [
+        {"launch": format_script(one, find_distinct_arguments(one, choices)), **_primary_parts(one)} for one in choices
+    ]
     every = {key: [head.get(key, "") for head in heads] for key in dict.fromkeys(key for head in heads for key in head)}
     chosen = {key: texts for key, texts in every.items() if len(set(texts)) > 1}
     others = _secondary_parts(choices)
@@ -199,14 +211,15 @@ def _describe_differences(choices: Sequence[FlatSettings], labeled: bool) -> lis
 def _join_parts(words: Mapping[str, str], choice: FlatSettings, labeled: bool) -> str:
     """Join the parts of a method's label: optimizer, then compression and the like, then mesh, network and so on."""
     parts: dict[str, list[str]] = {}
-    for key, text in words.items():
+    for key, text in {"launch": format_script(choice), **words}.items():
         if text:
             parts.setdefault(_section(key), []).append(text)
     name = display_name(str(choice.get("optimizer.name", "")))
     if name and not labeled and "optimizer" in parts and "optimizer" not in words:
         parts["optimizer"].insert(0, name)
-    method_parts = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] not in _CONDITIONS]
-    condition_parts = [" ".join(texts) for key, texts in parts.items() if key.partition(".")[0] in _CONDITIONS]
+    conditions = [key for key in parts if key.partition(".")[0] in _CONDITIONS or key in _VERBATIM]
+    method_parts = [" ".join(texts) for key, texts in parts.items() if key not in conditions]
+    condition_parts = [" ".join(parts[key]) for key in conditions]
     return ", ".join([" + ".join(method_parts) or name or "run", *condition_parts])
 
 
@@ -222,7 +235,7 @@ def _primary_parts(choice: FlatSettings) -> dict[str, str]:
         more += [format_setting(f"{section}.{key}", choice.get(f"{section}.{key}")) for key in ("rank", "every")]
         words = " ".join(filter(None, [name, *more]))
         parts[section] = f"{words} over shards" if words and section.endswith("shards") else words
-    return parts | {key: format_setting(key, value) for key, value in choice.items() if key.startswith("wire.")}
+    return parts | {key: format_setting(key, value) for key, value in choice.items() if key.startswith(_CODEC_KEYS)}
 
 
 def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
@@ -240,12 +253,23 @@ def _secondary_parts(choices: Sequence[FlatSettings]) -> dict[str, list[str]]:
         for one, choice in zip(implementations, choices, strict=True):
             values.setdefault(one, set()).add(canonical_json(choice.get(key)))
         texts = [
-            format_setting(key, choice.get(key)) if len(values[one]) > 1 else ""
+            _format_part(key, choice) if len(values[one]) > 1 else ""
             for one, choice in zip(implementations, choices, strict=True)
         ]
         if len(set(texts)) > 1:
             parts[key] = texts
     return parts
+
+
+def _format_part(key: str, choice: FlatSettings) -> str:
+    """Return the label text for one setting of a method."""
+    value = choice.get(key)
+    if value is not None and "launch.script" in choice:
+        if key == "mesh.replicas":  # the script forms its own mesh
+            return f"{value} worker{'' if value == 1 else 's'}"
+        if key in _VERBATIM:
+            return _VERBATIM[key].format(format_words(value if isinstance(value, list) else [str(value)]))
+    return format_setting(key, value)
 
 
 def _section(key: str) -> str:
@@ -257,4 +281,6 @@ def _count_distinct(rows: Sequence[Sequence[str]]) -> int:
 
 
 def _key_priority(key: str) -> tuple[int, str]:
+    if key in _VERBATIM:
+        return len(_KEY_PRIORITY) + 1 + [*_VERBATIM].index(key), key
     return next((at for at, start in enumerate(_KEY_PRIORITY) if key.startswith(start)), len(_KEY_PRIORITY)), key

@@ -142,6 +142,8 @@ def format_setting(key: str, value: Any) -> str:
     if value is None or value is False or value in ("none", "", [], {}):
         return ""
     outer, _, leaf = key.rpartition(".")
+    if outer == "launch.wire":
+        return f"{format_codec(str(value))} {leaf}"
     section = outer.rpartition(".")[2] if outer.count(".") else ""
     # Nested keys keep their section name, so that an auxiliary or outer learning rate is not mistaken for the main one.
     title = " ".join(filter(None, ["" if section in ("replicas", "shards") else section, leaf])).replace("_", " ")

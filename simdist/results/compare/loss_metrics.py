@@ -57,29 +57,48 @@ def describe_smoothing(runs: Sequence[Run]) -> str:
 def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
     """Choose the loss to compare: validation if every run evaluated it often enough, else smoothed training loss.
 
-    Unfinished runs are ignored unless no run finished.
+    Unfinished runs are ignored unless no run finished, and so are runs without any loss unless all are.
 
     Args:
         points: the number of validation evaluations that each run needs; 1 is enough to compare final losses.
     """
     considered = [run for run in runs if run.finished] or runs
+    considered = [run for run in considered if has_loss(run, "training") or has_loss(run, "validation")] or considered
+    if not any(has_loss(run, "training") for run in considered):
+        points = 1
     measured = all(np.isfinite(run.steps["val_loss"]).sum() >= points for run in considered)
     return "validation" if measured else "training"
 
 
+def has_loss(run: Run, kind: LossKind) -> bool:
+    """Return whether a run recorded this loss at any step. A launched script need not report one."""
+    return not np.isnan(run.steps["val_loss" if kind == "validation" else "train_loss"]).all()
+
+
+def lacks_loss(run: Run, kind: LossKind) -> bool:
+    """Return whether a run is a launched script's that reported no such loss, which is not a failure to learn."""
+    return run.launched and not has_loss(run, kind)
+
+
 def loss_curve(steps: StepColumns, kind: LossKind) -> tuple[Any, Column]:
-    """Return the validation or smoothed training loss as two 1-D arrays: ``steps.parquet`` row indices and losses."""
+    """Return the validation or smoothed training loss as two 1-D arrays: ``steps.parquet`` row indices and losses.
+
+    Steps without a loss are left out of the curve and of its means.
+    """
     if kind == "validation":
         rows = np.flatnonzero(np.isfinite(steps["val_loss"]))
         return rows, steps["val_loss"][rows]
     losses = steps["train_loss"]
-    return np.arange(len(losses)), smooth(losses, smoothing_window(len(losses)))
+    logged, window = ~np.isnan(losses), smoothing_window(len(losses))
+    rows = np.flatnonzero(logged)
+    return rows, smooth(np.where(logged, losses, 0.0), window)[rows] / smooth(logged.astype(np.float64), window)[rows]
 
 
 def final_loss(run: Run, kind: LossKind) -> float:
     """Return the final loss of a run, or infinity (which sorts last) if it is unfinished or has no finite loss."""
     curve = loss_curve(run.steps, kind)[1]
-    return float(curve[-1]) if run.finished and len(curve) and math.isfinite(curve[-1]) else math.inf
+    valid = run.finished and not run.diverged and len(curve) and math.isfinite(curve[-1])
+    return float(curve[-1]) if valid else math.inf
 
 
 # --- reaching a target loss ----------------------------------------------------------------------------------------
@@ -184,7 +203,8 @@ def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
     ended = [run for run in runs if run.finished and math.isfinite(final_loss(run, kind))]
     if not ended:
         why = "the runs recorded no loss" if any(run.finished for run in runs) else "no run finished"
-        return Target(math.nan, kind, why)
+        diverged = any(run.finished and run.diverged for run in runs)
+        return Target(math.nan, kind, "training diverged" if diverged else why)
     learned = [run for run in ended if final_loss(run, kind) < loss_curve(run.steps, kind)[1][0]] or ended
     worst = max(learned, key=lambda run: final_loss(run, kind))
     final = "final validation loss" if kind == "validation" else f"final training loss ({describe_smoothing([worst])})"
@@ -193,6 +213,8 @@ def choose_target(runs: Sequence[Run], loss: float | None = None) -> Target:
         rule = f"the run's {final}"
     if len(learned) < len(ended):
         rule += "; runs whose loss did not improve are excluded"
-    if len(ended) < len(runs):
+    if any(lacks_loss(run, kind) for run in runs):
+        rule += "; runs without this loss are excluded"
+    if len(ended) < sum(not lacks_loss(run, kind) for run in runs):
         rule += "; unfinished runs are excluded"
     return Target(final_loss(worst, kind), kind, rule)

@@ -17,7 +17,7 @@ from simdist.errors import InputError
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, mean_over_seeds
 from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, identify_runs
 from simdist.results.compare.labels import format_setting
-from simdist.results.compare.loss_metrics import LossKind, Target, choose_loss_kind, final_loss
+from simdist.results.compare.loss_metrics import LossKind, Target, choose_loss_kind, final_loss, lacks_loss
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Run
 
@@ -45,8 +45,9 @@ class HyperparameterSetting:
 
     @cached_property
     def losses(self) -> dict[int, float]:
-        """Final loss by seed: infinity if the run diverged, and no entry if it is unfinished for another reason."""
-        return {run.seed: final_loss(run, self.kind) for run in self.runs if run.finished or run.diverged}
+        """Final loss by seed: infinity if the run diverged, and no entry if it is otherwise unfinished or has none."""
+        ended = [run for run in self.runs if run.finished or run.diverged]
+        return {run.seed: final_loss(run, self.kind) for run in ended if not lacks_loss(run, self.kind)}
 
     @property
     def loss(self) -> float:
@@ -75,6 +76,10 @@ class Method:
     def averaged_runs(self) -> tuple[Run, ...]:
         """The runs whose curves are averaged: the finished runs, or all runs if none finished."""
         return tuple(run for run in self.runs if run.finished) or self.runs
+
+    def lacks_loss(self, kind: LossKind) -> bool:
+        """Return whether the method is a launched script that reported no such loss."""
+        return all(lacks_loss(run, kind) for run in self.runs)
 
     def mean(self, name: str) -> Interval[Any]:
         """Return the mean of a metric over seeds, with its confidence interval.

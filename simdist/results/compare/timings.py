@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -63,10 +64,27 @@ def log_seconds_to_targets(
     return times
 
 
+def mean_step_seconds(run: Run, steps: StepColumns) -> float:
+    """Return the mean simulated seconds per step, given the run's columns on some network.
+
+    For a launched script this is ``step_seconds`` of its summary, which leaves out the first and the last step.
+    """
+    ends = steps["simulated_seconds"]
+    return float((ends[-2] - ends[0]) / (len(ends) - 2) if run.launched and len(ends) > 2 else ends[-1] / len(ends))
+
+
+def hash_results(run: Run) -> str | None:
+    """Return the hash of the final parameters or, as a launched script's are unknown, of its transfers and losses."""
+    if not run.launched:
+        return run.summary.get("params_sha256")
+    losses = np.nan_to_num([run.steps["train_loss"], run.steps["val_loss"]]).tobytes()
+    return hashlib.sha256(str(run.summary.get("ledger_sha256")).encode() + losses).hexdigest()
+
+
 def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     """Merge runs that repeat the same training at different bandwidths into one run that has times for each.
 
-    Runs are merged if their settings differ only in bandwidth and their final parameters are bitwise equal. With
+    Runs are merged if their settings differ only in bandwidth and :func:`hash_results` agrees. With
     asynchronous workers, bandwidth changes the parameters, so such runs stay separate.
     """
     merged: dict[str, Run] = {}
@@ -76,7 +94,7 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
             for key, value in run.scenario.items()
             if key not in (*_EXECUTION_KEYS, "network", "compute", "overlap")
         }
-        params_hash = run.summary.get("params_sha256") if run.finished else None
+        params_hash = hash_results(run) if run.finished else None
         rate = get_bandwidth(run.conditions)
         key = (
             canonical_json([training, key_without_bandwidth(run.conditions), params_hash])

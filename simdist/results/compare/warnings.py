@@ -14,6 +14,7 @@ from simdist.compat.numerics import infer_revision, list_corrections
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
+from simdist.results.compare.timings import hash_results
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.environment import latest_fingerprint
 from simdist.results.io.run_reader import Run
@@ -36,7 +37,8 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
         without_result: names of run folders under the same paths that have no results.
     """
     messages = describe_revisions(runs)
-    trained = [run for run in runs if run.summary.get("engine") != "plan"]
+    # A launched script's data is unknown, which does not make it different.
+    trained = [run for run in runs if run.summary.get("engine") != "plan" and not run.launched]
     if split := _by_value(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
         messages.append(f"Trained on different data (data_sha256 {split}): their losses are not comparable.")
     splits = {key: _by_value(trained, partial(_numerics_value, key)) for key in _NUMERICS_KEYS}
@@ -65,6 +67,9 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
             f"Trained with an adaptive batch size: {_join_names(totals)}. Equal steps are not equal data; compare by "
             "time or bytes."
         )
+    for note in dict.fromkeys(note for run in runs for note in run.summary.get("notes", ())):
+        text = "".join(letter if letter.isprintable() else " " for letter in note)
+        messages.append(f"{_labels([run for run in runs if note in run.summary.get('notes', ())])}: {text}.")
     if edited := [run for run in runs if run.scenario_edited]:
         messages.append(
             f"scenario.yaml was changed after the run: {_labels(edited)}. The settings shown may not be those used."
@@ -146,7 +151,8 @@ def list_caveats(
         shown: the methods whose time to the target is reported.
         tunings: the tuning results from which the methods' hyperparameters were chosen.
     """
-    caveats = []
+    scripts = any(method.runs[0].launched for method in shown)
+    caveats = _list_script_caveats(shown, target) if scripts else []
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
     if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
@@ -159,9 +165,9 @@ def list_caveats(
     if early := [method.label for method in shown if _starts_below_target(method, target)]:
         caveats.append(
             f"Below the target {target.text} at the first evaluation: {', '.join(early)}. Their times are "
-            "upper bounds; lower the target or evaluation.every."
+            f"upper bounds; lower the target or {'log losses more often' if scripts else 'evaluation.every'}."
         )
-    if len(shown) > 1:
+    if len(shown) > 1 and not all(method.lacks_loss(target.kind) for method in shown):
         seeds = {method.label: len(method.runs) for method in shown}
         if single := [label for label, count in seeds.items() if count == 1]:
             which = "each method" if len(single) == len(seeds) else ", ".join(single)
@@ -177,6 +183,23 @@ def list_caveats(
             f"Settings were chosen on the reported seeds ({', '.join(chosen)}), which favors the most-tuned methods; "
             "simdist tune uses separate seeds."
         )
+    return caveats
+
+
+def _list_script_caveats(shown: Sequence[Method], target: Target) -> list[str]:
+    """Return caveats on what is not known of launched scripts."""
+    caveats, with_loss = [], [method for method in shown if not method.lacks_loss(target.kind)]
+    if with_loss and (silent := [method.label for method in shown if method not in with_loss]):
+        caveats.append(f"No {target.kind} loss, so compared only by bytes and step time: {_join_names(silent)}.")
+    if len({(method.runs[0].scenario.get("launch") or {}).get("script") for method in with_loss}) > 1:
+        caveats.append("A script's model and data are not recorded: losses are comparable only if they are the same.")
+    for method in shown:
+        kept = {hash_results(run) for run in method.runs}
+        if unequal := [run for run in method.settings[0].repeats if run.launched and hash_results(run) not in kept]:
+            caveats.append(
+                f"Same script and settings as {method.label} but other losses or bytes, and not drawn: "
+                f"{_labels(unequal)}. Give each run its own label or seed."
+            )
     return caveats
 
 

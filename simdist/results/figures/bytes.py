@@ -20,6 +20,11 @@ _WORDS = {
     "outer_sync": "outer synchronization",
     "activation_grads": "activation gradients",
     "tied_sync": "tied weights",
+    "ddp_sync": "DDP synchronization",
+    "grad_clip": "gradient clipping",
+    "objects": "Python objects",
+    "redistribute": "DTensor redistribution",
+    "script": "the script's own calls",
 }
 
 

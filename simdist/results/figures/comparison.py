@@ -40,6 +40,7 @@ __all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "save_figure"]
 
 _RETIME = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
 _PER_LINK_RATES = "the links have individual rates instead of a single bandwidth"
+_NO_LOSS = "no script reported a loss (call simdist.log, or launch with --loss-pattern)"
 _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
 
@@ -65,6 +66,8 @@ def _describe_curves(comparison: Comparison) -> str:
 
 
 def _loss_vs_steps(comparison: Comparison) -> ReportFigure:
+    if comparison.lacks_losses:
+        return ReportFigure("loss_vs_steps", "Loss by step", "", None, _NO_LOSS)
     validated = comparison.target.kind == "validation"
     thin = f"training loss, {describe_smoothing(comparison.shown_runs)}" if validated else "the loss of each step"
     thin = f" Thin lines: {thin}." if len(comparison.shown_runs) <= MAX_SHOWN_METHODS else ""
@@ -74,10 +77,11 @@ def _loss_vs_steps(comparison: Comparison) -> ReportFigure:
 
 def _loss_vs_bytes(comparison: Comparison) -> ReportFigure:
     title = "Loss by bytes sent"
-    if silent := _no_traffic_reason(comparison):
+    if silent := _NO_LOSS if comparison.lacks_losses else _no_traffic_reason(comparison):
         return ReportFigure("loss_vs_bytes", title, "", None, silent)
     activations = "activation, " if has_pipeline(comparison.shown_runs) else ""
-    caption = f"Cumulative {activations}parameter, gradient and optimizer traffic."
+    kinds = "" if comparison.has_scripts else f"{activations}parameter, gradient and optimizer "
+    caption = f"Cumulative {kinds}traffic."
     return ReportFigure("loss_vs_bytes", title, caption, plot_loss_vs_bytes(comparison))
 
 
@@ -93,6 +97,8 @@ def _no_traffic_reason(comparison: Comparison) -> str:
 
 def _loss_vs_time(comparison: Comparison) -> ReportFigure:
     title, timed = "Loss by simulated time", comparison.timings
+    if comparison.lacks_losses:
+        return ReportFigure("loss_vs_time", title, "", None, _NO_LOSS)
     if not comparison.has_simulated_time:
         return ReportFigure("loss_vs_time", title, "", None, "a run took no simulated time")
     caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
@@ -131,7 +137,7 @@ def _time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
             " Lines are geometric means over seeds, with 95% confidence intervals. The strip on top shows the "
             "fastest method, or those statistically tied for fastest, by name or marker."
         )
-    missed = [method.label for method in comparison.shown if method.label not in reached]
+    missed = [one.label for one in comparison.shown if one.label not in reached and not one.lacks_loss(target.kind)]
     if missed:
         caption += f" Not reached by every seed of: {', '.join(missed)}."
     return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison))
@@ -189,7 +195,8 @@ def _bytes(comparison: Comparison) -> ReportFigure:
         return ReportFigure("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
     if not any(sum(run.bytes_by_purpose.values()) > 0 for run in runs):
         return ReportFigure("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
-    caption = "Mean over steps, summed over workers. The mesh axis that carries the traffic is in parentheses."
+    axis = "mesh axis or process group" if comparison.has_scripts else "mesh axis"
+    caption = f"Mean over steps, summed over workers. The {axis} that carries the traffic is in parentheses."
     return ReportFigure("bytes_by_purpose", title, caption, plot_bytes_by_purpose(comparison))
 
 

@@ -14,7 +14,7 @@ from matplotlib.lines import Line2D
 
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.loss_metrics import LossKind, describe_smoothing, loss_curve, smooth, smoothing_window
+from simdist.results.compare.loss_metrics import LossKind, describe_smoothing, loss_curve
 from simdist.results.compare.methods import Method
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import slow_link_shares
@@ -49,10 +49,11 @@ def plot_loss_vs_steps(comparison: Comparison) -> Figure:
     thin_ones = comparison.shown_runs if len(comparison.shown_runs) <= MAX_SHOWN_METHODS else []
     for method in comparison.shown:
         for run in (run for run in method.averaged_runs if run in thin_ones):
-            train = run.steps["train_loss"]
+            rows, smoothed = loss_curve(run.steps, "training")
             # smooth the faint line too, or its noise would obscure the validation curve
-            faint = smooth(train, smoothing_window(len(train))) if kind == "validation" else train
-            axes.plot(run.steps["step"], faint, color=styles[method.label].color, linewidth=0.7, alpha=0.3, zorder=1)
+            faint = smoothed if kind == "validation" else run.steps["train_loss"][rows]
+            steps = run.steps["step"][rows]
+            axes.plot(steps, faint, color=styles[method.label].color, linewidth=0.7, alpha=0.3, zorder=1)
     own = {run: run.steps for run in comparison.shown_runs}
     _draw_curves(axes, comparison, own, lambda steps: steps["step"])
     axes.set_ylim(*loss_limits([*own.values()], kind))
@@ -62,7 +63,7 @@ def plot_loss_vs_steps(comparison: Comparison) -> Figure:
     thin = Line2D([], [], color=GRAY, linewidth=0.8, alpha=0.7)
     averages = describe_smoothing(comparison.shown_runs)
     meaning = f"thin: training loss, {averages}" if kind == "validation" else f"thin: each step, bold: {averages}"
-    add_line_legend(figure, styles, [(thin, meaning)] if thin_ones else [])
+    add_line_legend(figure, _select_styles(comparison), [(thin, meaning)] if thin_ones else [])
     return figure
 
 
@@ -83,7 +84,7 @@ def plot_loss_vs_bytes(comparison: Comparison) -> Figure:
     set_log_ticks(axes.xaxis, low, high, size_label)
     axes.set_xlabel(f"{'Slow-link' if shares else 'Total'} bytes sent, all workers (log scale)")
     axes.set_ylabel(loss_label(comparison.runs, kind))
-    add_line_legend(figure, assign_styles(comparison))
+    add_line_legend(figure, _select_styles(comparison))
     return figure
 
 
@@ -113,7 +114,7 @@ def plot_loss_vs_time(comparison: Comparison) -> Figure:
     all_axes[0].set_ylim(*limits)
     all_axes[0].set_ylabel(loss_label(comparison.runs, kind))
     figure.supxlabel("Simulated time (seconds, log scale)" if logarithmic else "Simulated time (seconds)", fontsize=10)
-    add_line_legend(figure, assign_styles(comparison))
+    add_line_legend(figure, _select_styles(comparison))
     return figure
 
 
@@ -159,8 +160,14 @@ def _seconds(steps: StepColumns) -> Column:
     return steps["simulated_seconds"]
 
 
+def _select_styles(comparison: Comparison) -> dict[str, Any]:
+    """Return the styles of the methods that have a loss curve."""
+    silent = {method.label for method in comparison.shown if method.lacks_loss(comparison.target.kind)}
+    return {label: style for label, style in assign_styles(comparison).items() if label not in silent}
+
+
 def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, StepColumns], x: XValuesFn) -> None:
-    for label, style in assign_styles(comparison).items():
+    for label, style in _select_styles(comparison).items():
         method = next(method for method in comparison.shown if method.label == label)
         xs, losses = mean_loss_curve(method, tables, comparison.target.kind, x)
         if losses.count > 1:
@@ -186,6 +193,6 @@ def _x_limits(tables: Sequence[StepColumns], kind: LossKind, x: XValuesFn, top: 
         shown = xs[(losses <= top) & (xs > 0)]
         starts.append(float(shown.min(initial=xs[-1])))
         ends.append(float(xs[-1]))
-    low, high = min(starts), max(ends)
+    low, high = min(starts, default=1.0), max(ends, default=1.0)
     margin = (high / low) ** 0.03 if high > low > 0 else 1.1
     return low / margin, high * margin

@@ -46,6 +46,7 @@ _KINDS: dict[str, type[Op]] = {
     "receive": ReceiveOp,
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
+_LANES, _ACTIONS = ("main", "device", "callback", "group", "own"), ("run", "issue", "wait")
 _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness)}
 
 
@@ -169,7 +170,22 @@ def _parse_transcript(data: Any) -> EventLog:
         transcript.reports[worker].update(sorted((turn, x) for turn, x in reports.items() if x and turn in kept))
         if entry["ended"]:
             transcript.ended.add(worker)
+    if any(isinstance(op, StreamOp) for wave in waves for op in wave):
+        for step in {tuple(step) for worker in range(len(workers)) for _, step in transcript.iter_steps(worker)}:
+            _check_streams([transcript.waves[index] for index in step])
     return transcript
+
+
+def _check_streams(step: list[WaveOps]) -> None:
+    """Raise ValueError unless each wave of a launched script's step ends in a StreamOp that stays within the step."""
+    for number, (*ops, place) in enumerate(step):
+        if not isinstance(place, StreamOp) or any(isinstance(op, StreamOp) for op in ops):
+            raise ValueError("waves: got a misplaced stream entry; expected exactly one, at the end of each wave")
+        if not all(1 <= distance <= number for distance in place.after):
+            raise ValueError(f"after: got {list(place.after)} for wave {number} of a step; expected earlier waves")
+        for name, known in (("lane", _LANES), ("action", _ACTIONS)):
+            if getattr(place, name) not in known:
+                raise ValueError(f"{name}: got {getattr(place, name)!r}; expected one of {', '.join(known)}")
 
 
 def _check_index(value: Any, count: int, where: str) -> int:

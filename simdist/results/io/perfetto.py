@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp, SleepOp
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp, SleepOp, StreamOp
 from simdist.program.mesh_shape import MeshShape
 from simdist.results.io.pipeline_events import number_micro_batches
 from simdist.timing.event.types import Event
@@ -57,10 +57,14 @@ class _Span(NamedTuple):
 
 
 class PerfettoTrace:
-    """Collects the timeline and link utilization of a run's first steps, in simulated seconds."""
+    """Collects the timeline and link utilization of a run's first steps, in simulated seconds.
 
-    def __init__(self, workers: int) -> None:
-        self._workers = workers
+    Args:
+        by_step: whether the events of asynchronous workers name their step, as those of a pipeline always do.
+    """
+
+    def __init__(self, workers: int, by_step: bool = False) -> None:
+        self._workers, self._by_step = workers, by_step
         #: The name of each traced worker.
         self._drawn = {worker: f"worker {worker}" for worker in range(min(workers, MAX_TRACE_WORKERS))}
         self._pipeline: dict[str, Any] = {}
@@ -109,9 +113,11 @@ class PerfettoTrace:
             self._select_stages(mesh, steps)
         # A queued message is drawn from its departure, without the time that it waited for earlier ones.
         timed = [(event.departure or event.start, event) for event in events]
+        # A stream's wait would only repeat the span of the collective that it waits for.
+        timed = [pair for pair in timed if not isinstance(pair[1].op, StreamOp)]
         numbers = number_micro_batches(event for _, event in timed) if staged else {}
         for start, event in sorted(timed, key=lambda pair: pair[0]):
-            args = {"step": event.step} if staged else {}
+            args = {"step": event.step} if staged or self._by_step else {}
             if isinstance(event.op, ComputeOp) and event.places[0] in numbers:
                 args["micro_batch"] = numbers[event.places[0]]
             elif staged and isinstance(event.op, SendOp):
@@ -268,7 +274,8 @@ def _title(ops: Sequence[Op]) -> str:
         more = f" and {len(ops) - 1} more" if len(ops) > 1 else ""
         return f"{first.op} {first.tensor}{more}"
     if isinstance(first, ComputeOp):
-        return " ".join(word for word in (first.purpose, first.tensor, first.what) if word) or COMPUTE
+        what = first.what if first.tensor or first.what != first.purpose else ""
+        return " ".join(word for word in (first.purpose, first.tensor, what) if word) or COMPUTE
     if isinstance(first, SendOp):
         return f"send {first.tensor}"
     return "wait" if isinstance(first, (HandleOp, ReceiveOp)) else "sleep"

@@ -36,7 +36,9 @@ from simdist.results.io.schemas import (
     read_table,
     read_yaml,
 )
-from simdist.units import parse_rate
+from simdist.results.io.stored_conditions import get_bandwidth as get_bandwidth
+from simdist.results.io.stored_conditions import get_conditions as get_conditions
+from simdist.results.launched_scripts import add_script_version, is_launched, merge_groups
 
 StepColumns: TypeAlias = "Mapping[str, Column]"
 #: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
@@ -92,6 +94,11 @@ class Run:
         return self.original or self.scenario
 
     @property
+    def launched(self) -> bool:
+        """Whether ``simdist launch`` recorded the run, so that its model, data and optimizer are unknown."""
+        return is_launched(self.scenario)
+
+    @property
     def conditions(self) -> Mapping[str, Any]:
         """The run's own network, compute and overlap settings; see :func:`get_conditions`."""
         return get_conditions(self.scenario)
@@ -142,7 +149,7 @@ class Run:
         steps, planned = self.summary.get("steps"), self.scenario.get("steps")
         # older folders have no status, so infer it from the step count
         status = self.summary.get("status") or ("done" if steps is None or steps == planned else "stopped")
-        return "done" if status == "done" else f"{status} at step {steps} of {planned}"
+        return "done" if status == "done" else f"{status} at step {steps}{'' if self.launched else f' of {planned}'}"
 
     @property
     def finished(self) -> bool:
@@ -152,6 +159,9 @@ class Run:
     @property
     def diverged(self) -> bool:
         """Whether the run was stopped for failing to learn or for a non-finite loss; this counts as a result."""
+        if self.launched:  # a script goes on after a non-finite loss, and need not report any
+            reported = not np.isnan(self.steps["train_loss"]).all()
+            return reported and self.summary.get("final_train_loss") is None
         status = self.summary.get("status")  # older versions reported divergence as "failed"
         return status == "diverged" or (status == "failed" and not np.isfinite(self.steps["train_loss"][-1]))
 
@@ -217,7 +227,11 @@ class Run:
         keys = pyarrow.table({**{name: table[name] for name in columns}, "sent": share})
         sums = keys.group_by([*columns]).aggregate([("sent", "sum")]).to_pylist()
         steps = max(1, len(self.steps["step"]))
-        sizes = {tuple(str(row[name] or "") for name in columns): row["sent_sum"] / steps for row in sums}
+        sizes: dict[tuple[str, ...], float] = {}
+        for row in sums:
+            row |= {"axis": merge_groups(str(row["axis"] or ""))} if self.launched and "axis" in row else {}
+            key = tuple(str(row[name] or "") for name in columns)
+            sizes[key] = sizes.get(key, 0.0) + row["sent_sum"] / steps
         return dict(sorted(sizes.items(), key=lambda item: (-item[1], item[0])))
 
 
@@ -292,6 +306,8 @@ def read_run(folder: Path) -> Run:
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
     scenario = upgrade_scenario(saved)
+    if is_launched(saved) and (folder / "environment.json").exists():
+        scenario = add_script_version(scenario, read_json(folder / "environment.json", Environment))
     summary = read_json(folder / "summary.json", Summary)
     steps = read_steps(folder / "steps.parquet")
     if summary.get("steps", steps["step"][-1]) != steps["step"][-1]:
@@ -328,30 +344,6 @@ def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColum
     summary_path = retiming.path / "summary.json"
     params_hash = read_json(summary_path, Summary).get("params_sha256") if summary_path.exists() else None
     return params_hash is None or params_hash == summary.get("params_sha256", params_hash)
-
-
-def get_conditions(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the scenario sections that determine simulated time: network, compute and overlap.
-
-    Runs of older versions have no overlap section and get the policy ``none``.
-    """
-    sections = {key: scenario.get(key) or {} for key in ("network", "compute")}
-    return {**sections, "overlap": scenario.get("overlap") or {"policy": "none"}}
-
-
-def get_bandwidth(conditions: Mapping[str, Any]) -> float | None:
-    """Return ``network.bandwidth`` in bit/s, or None if it is invalid or links have individual rates.
-
-    Links have individual rates if the matrix ``network.bandwidths`` is set, or if the bandwidth is 1e30, which leaves
-    the links of a topology file uncapped.
-    """
-    network = conditions.get("network", {})
-    value = network.get("bandwidth") if network.get("bandwidths") is None else None
-    try:
-        rate = parse_rate(value)
-    except (ValueError, OverflowError):
-        return None
-    return rate if 0 < rate < 1e30 else None
 
 
 def find_result_folders(path: Path) -> list[tuple[Path, Literal["finished", "unfinished", "tuning"]]]:

@@ -76,6 +76,8 @@ class Summary(FileSchema):
     compute_seconds_per_step: Amount | None = None
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None
+    step_seconds: Amount | None = None
+    notes: list[str] = Field(default_factory=list)
     mesh_changes: list[MeshChange] = Field(default_factory=list)
 
 
@@ -143,6 +145,14 @@ class SavedSection(FileSchema):
     name: str = ""
 
 
+class SavedLaunch(FileSchema):
+    """Schema of the ``launch`` section in the ``scenario.yaml`` of a launched script."""
+
+    script: str
+    args: list[str] = Field(default_factory=list)
+    wire: dict[str, str] = Field(default_factory=dict)
+
+
 class SavedScenario(FileSchema):
     """Schema of ``scenario.yaml`` and ``network.yaml`` that loads none of the code or files they refer to."""
 
@@ -150,6 +160,7 @@ class SavedScenario(FileSchema):
     label: str | None = None
     steps: Count = 1
     accumulate: Count = 1
+    launch: SavedLaunch | None = None
     optimizer: SavedSection = Field(default_factory=SavedSection)
     workload: SavedSection = Field(default_factory=SavedSection)
     network: dict[str, Any] = Field(default_factory=dict)

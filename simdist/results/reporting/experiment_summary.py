@@ -10,6 +10,7 @@ from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import LABEL_DEFINITIONS, format_setting, join_words, rate_label
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import get_bandwidth
+from simdist.results.launched_scripts import format_script
 from simdist.units import format_time
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
@@ -20,22 +21,41 @@ _CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sourc
 def describe_experiment(comparison: Comparison) -> dict[str, str]:
     """Return heading -> short description of the model, data, device mesh, network and low-rank settings.
 
-    Headings that do not apply are omitted.
+    Launched scripts are described by their commands instead. Headings that do not apply are omitted.
     """
-    settings = [flatten_config(run.scenario) for run in comparison.shown_runs]
+    settings = [flatten_config(run.scenario) for run in comparison.shown_runs if not run.launched]
+    network = {"Network": _describe_network(comparison)}
+    facts = _describe_scenarios(comparison, settings) if settings else {}
+    facts |= _describe_scripts(comparison) | network | {"Rank": _describe_ranks(settings)}
+    return {heading: text for heading, text in facts.items() if text}
+
+
+def _describe_scripts(comparison: Comparison) -> dict[str, str]:
+    runs = [run for run in comparison.shown_runs if run.launched]
+    if not runs:
+        return {}
+    settings = [flatten_config(run.scenario) for run in runs]
+    commands = _list_values(format_script(one, one.get("launch.args", ())) for one in settings)
+    workers = _list_values(f"{count:,}" for count in sorted({run.summary.get("workers", 1) for run in runs}))
+    steps = _list_values(f"{count:,}" for count in sorted({len(run.steps["step"]) for run in runs}))
+    codecs = (format_setting(key, one[key]) for one in settings for key in one if key.startswith("launch.wire."))
+    return {
+        "Script": f"{commands}; {_count(workers, 'worker')}, {_count(steps, 'step')}",
+        "Codecs": join_words([*dict.fromkeys(codecs)], limit=6),
+    }
+
+
+def _describe_scenarios(comparison: Comparison, settings: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     steps = _list_values(f"{count:,}" for count in sorted({one.get("steps", 1) for one in settings}))
     seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
     partitions = _list_values(str(one.get("workload.partition.name") or "none") for one in settings)
     divided = "" if partitions == "none" else f"partition: {partitions}"
     data = [_list_values(map(_describe_data, settings)), divided, _count(steps, "step"), _count(seeds, "seed")]
-    facts = {
+    return {
         "Model": _describe_models(settings),
         "Data": ", ".join(filter(None, data)),
         "Mesh": _describe_meshes(settings),
-        "Network": _describe_network(comparison),
-        "Rank": _describe_ranks(settings),
     }
-    return {heading: text for heading, text in facts.items() if text}
 
 
 def define_labels(comparison: Comparison) -> list[str]:

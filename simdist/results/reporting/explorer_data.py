@@ -32,7 +32,7 @@ LEDGER_KEYS = ("purpose", "axis", "tensor", "codec")
 def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
     """Return JSON data for the interactive charts: loss ``curves``, and a step breakdown per method in ``steps``."""
     return {
-        "curves": _curves(comparison),
+        "curves": None if comparison.lacks_losses else _curves(comparison),
         "steps": [{"name": label, **_step_breakdown(run)} for label, run in comparison.first_runs.items()],
     }
 
@@ -73,7 +73,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
         "limits": loss_limits([*own.values()], kind),
         "target": comparison.target.loss if comparison.target.exists else None,
         "networks": ["each run's own network" if name == OWN_NETWORK else name for name in networks],
-        "lines": [line(method) for method in comparison.shown],
+        "lines": [line(method) for method in comparison.shown if not method.lacks_loss(kind)],
     }
 
 
@@ -99,4 +99,4 @@ def _step_breakdown(run: Run) -> dict[str, Any]:
             rows.append([*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)])
     rate = get_bandwidth(run.conditions)
     bandwidth = rate_label(rate) if rate else "the configured link rates"
-    return {"ledger": rows, "bandwidth": bandwidth, **summarize_trace(run.path / "trace.json")}
+    return {"ledger": rows, "bandwidth": bandwidth, **summarize_trace(run.path / "trace.json", skip_first=run.launched)}

@@ -24,9 +24,10 @@ from simdist.results.summary_tables.base import (
     choose_common_unit,
     geomean_cell,
     mean_cell,
+    seconds_text,
     size_text,
 )
-from simdist.results.summary_tables.comparison import Row, to_target_cell
+from simdist.results.summary_tables.comparison import STEP_NOTE, Row, to_target_cell
 
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
@@ -43,6 +44,8 @@ def state_conclusion(comparison: Comparison) -> str:
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
     if describe_revisions(comparison.runs):
         scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
+    if comparison.lacks_losses:
+        return f"{scope}{_describe_steps(comparison)}. No loss was recorded; {_describe_bytes(comparison)}."
     return f"{scope}{_describe_times(comparison)}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
 
 
@@ -70,6 +73,13 @@ def build_headline_table(comparison: Comparison) -> Table:
                 mean = to_target_cell(method, [sum(by_seed) / count], unit)
                 row.append(Cell(f"{reached}/{count} seeds") if 0 < reached < count else mean)
     note = BYTES_NOTE if "slow-link" in traffic else "Bytes are summed over all workers."
+    if comparison.lacks_losses:
+        title, note = "Bytes and simulated time per step", f"{note} {STEP_NOTE}"
+        for place in comparison.panel_networks:
+            header.append("time" if place == OWN_NETWORK else place)
+            for row, seconds in zip(rows, comparison.step_seconds[place].values(), strict=True):
+                row.append(Cell(seconds_text(seconds), seconds))
+        return Table("headline", title, header, rows, note).select_columns({*header} - {"final loss"})
     return Table("headline", title, header, rows, note)
 
 
@@ -85,6 +95,21 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
         start, *rest = textwrap.wrap(label, first, subsequent_indent=_GAP) or [""]
         lines += [_GAP.join([start.ljust(first), *map(str.rjust, cells, others)]), *rest]
     return "\n".join([*lines, *textwrap.wrap(table.note, width)])
+
+
+def _describe_steps(comparison: Comparison) -> str:
+    """State the shortest step time at the lowest and the highest bandwidth, and which methods have it."""
+    networks, by_leaders = [*comparison.step_seconds], dict[str, list[str]]()
+    for place in dict.fromkeys((networks[0], networks[-1])):
+        times = comparison.step_seconds[place]
+        least = min(times.values())
+        leaders = [label for label, seconds in times.items() if seconds <= least * (1 + TIE_TOLERANCE)]
+        who = _name_methods(comparison, leaders)
+        by_leaders.setdefault(who, []).append(seconds_text(least) + _describe_span([place]))
+    if len(comparison.shown) == 1:
+        return f"A step of {who} takes a simulated {join_words(by_leaders[who])}"
+    shortest = (f"{join_words(times)} ({who})" for who, times in by_leaders.items())
+    return f"The shortest step takes a simulated {join_words([*shortest])}"
 
 
 def _describe_times(comparison: Comparison) -> str:
@@ -108,7 +133,8 @@ def _describe_times(comparison: Comparison) -> str:
             geomean_cell(mean_interval([means[reaching[0]][at]]), TIME_SCALES).text + _describe_span([networks[at]])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
-        who = f"Only {reaching[0]} reaches {goal}{every_seed}," if len(logs) > 1 else f"{reaching[0]} reaches {goal}"
+        rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
+        who = f"Only {reaching[0]} reaches {goal}{every_seed}," if rivals else f"{reaching[0]} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
     ranking = rank_methods(logs, comparison.final_losses)
@@ -153,6 +179,8 @@ def _describe_losses(comparison: Comparison) -> str:
     value = cells[verdict.leader].text
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
+    if sum(not method.lacks_loss(comparison.final_kind) for method in comparison.shown) == 1:
+        return f"The {loss} of {verdict.leader} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
     if _is_doubtful(comparison, verdict, leaders):
         value += ", not significant"

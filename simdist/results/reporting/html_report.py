@@ -28,6 +28,7 @@ from simdist.results.summary_tables.baseline import baseline_table
 from simdist.results.summary_tables.comparison import (
     method_table,
     setting_table,
+    step_time_table,
     time_tables,
     tuning_table,
     winners_table,
@@ -49,7 +50,7 @@ __all__ = [
 ]
 
 #: the first of these figures that can be drawn goes on the first screen
-_LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps")
+_LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps", "time_split")
 _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 
 
@@ -125,7 +126,7 @@ def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:
 def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -> list[Table]:
     """Return all nonempty tables of the report, the most important first."""
     candidates = [winners_table(comparison), baseline_table(comparison), method_table(comparison)]
-    candidates += [*time_tables(comparison), setting_table(comparison)]
+    candidates += [*time_tables(comparison), step_time_table(comparison), setting_table(comparison)]
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [table for table in candidates if table.rows]

@@ -20,10 +20,13 @@ MAX_WORKERS, MAX_SPANS = 8, 3000
 MAX_TRACE_BYTES = 50_000_000
 
 
-def summarize_trace(path: Path) -> dict[str, Any]:
+def summarize_trace(path: Path, skip_first: bool = False) -> dict[str, Any]:
     """Summarize a trace file as JSON data with the keys ``timeline``, ``network`` and ``missing``.
 
     ``missing`` explains any part that is unavailable, so an unreadable trace does not fail the report.
+
+    Args:
+        skip_first: see :func:`extract_timeline`.
     """
     try:
         if path.is_file() and path.stat().st_size > MAX_TRACE_BYTES:
@@ -33,7 +36,7 @@ def summarize_trace(path: Path) -> dict[str, Any]:
         if load is None:
             why = "an earlier version of simdist did not record their load"
         return {
-            "timeline": extract_timeline(trace.traceEvents),
+            "timeline": extract_timeline(trace.traceEvents, skip_first),
             "network": build_link_graph(load or {}),
             "missing": "" if load else f"Links: {why}.",
         }
@@ -43,17 +46,20 @@ def summarize_trace(path: Path) -> dict[str, Any]:
         return {"missing": str(damaged_file_error(path, "it is not a simdist trace"))}
 
 
-def extract_timeline(events: Sequence[TraceEvent]) -> dict[str, Any] | None:
+def extract_timeline(events: Sequence[TraceEvent], skip_first: bool = False) -> dict[str, Any] | None:
     """Extract one step's timeline from trace events as JSON data; return None if there are no spans.
 
     Each span is ``[worker, row, name, kind, begin, length]``. Times are in microseconds, and row, name and kind are
     indices into the lists ``rows``, ``names`` and ``kinds``.
+
+    Args:
+        skip_first: whether to prefer any other step to the first, which includes a launched script's setup.
     """
     titles = {event["tid"]: str(event["args"].get("name")) for event in events if event.get("name") == "thread_name"}
     spans = [event for event in events if event.get("ph") == "X" and titles.get(event["tid"]) != WAIT_ROW]
     in_step = Counter(step for event in spans if isinstance(step := event["args"].get("step"), int))
     # pick the step with the most spans: with periodic synchronization, that is a synchronizing step
-    step = max(in_step, key=lambda step: (in_step[step], step), default=None)
+    step = max(in_step, key=lambda step: (step > 1 or not skip_first, in_step[step], step), default=None)
     spans = [event for event in spans if event["args"].get("step") == step]
     if not spans:
         return None

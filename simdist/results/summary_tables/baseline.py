@@ -21,7 +21,7 @@ def baseline_table(comparison: Comparison) -> Table:
     """Tabulate each method against the baseline: final loss difference, and speedup to the target loss per network."""
     baseline, target = comparison.baseline, comparison.target
     others = [method for method in comparison.shown if method is not baseline]
-    if baseline is None or not others:
+    if baseline is None or not others or baseline.lacks_loss(target.kind):
         return Table("baseline", "Against the baseline", ["method"], [])
     title = f"Against {baseline.label}: difference in final loss"
     header, networks = ["method", "final loss"], comparison.networks

@@ -34,6 +34,7 @@ from simdist.results.summary_tables.base import (
 )
 
 Row = list[Cell | str]
+STEP_NOTE = "The step time of a script leaves out its first and last step, which include its setup and teardown."
 
 
 def winners_table(comparison: Comparison) -> Table:
@@ -193,6 +194,8 @@ def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[
     reached_count = sum(value < math.inf for value in logs)  # minus infinity: reached at no cost
     if reached_count == len(logs):
         return geomean_cell(mean_interval(logs), units)
+    if method.lacks_loss(method.settings[0].kind):
+        return Cell("–")
     if reached_count:
         return Cell(f"{reached_count} of {len(logs)} seeds reach it")
     return Cell("never" if all(run.finished or run.diverged for run in method.runs) else "not so far")
@@ -217,6 +220,16 @@ def time_tables(comparison: Comparison) -> list[Table]:
         Table("times", f"Simulated time to {target.kind} loss {target.text}", header, reached),
         Table("whole_runs", "Simulated time of whole runs", header, whole),
     ]
+
+
+def step_time_table(comparison: Comparison) -> Table:
+    """Return a table of the time per step by method and network; empty unless a launched script is among the runs."""
+    times = comparison.step_seconds if comparison.has_scripts else {}
+    rows: list[Row] = [
+        [method.label, *(Cell(seconds_text(one[method.label]), one[method.label]) for one in times.values())]
+        for method in (comparison.shown if times else ())
+    ]
+    return Table("step_times", "Simulated time per step", ["method", *times], rows, STEP_NOTE)
 
 
 # --- tuning --------------------------------------------------------------------------------------------------------

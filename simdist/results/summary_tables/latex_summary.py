@@ -41,6 +41,14 @@ def paper_table(comparison: Comparison) -> str:
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
             columns.append(((f"{unit} to loss {target.text} at", place), texts, ranking.at(at)))
         caption += f", and simulated time to {target.kind} loss {target.text}"
+    elif comparison.lacks_losses:
+        del columns[1]
+        times = [comparison.step_seconds[place] for place in comparison.panel_networks]
+        logs_per_step = [[math.log(seconds)] for one in times for seconds in one.values() if seconds > 0]
+        first_time, caption = len(columns), f"{unit} sent per step by all workers, and simulated time per step"
+        [(scale, unit)] = choose_common_unit(logs_per_step, TIME_SCALES)
+        for place, one in zip(comparison.panel_networks, times, strict=True):
+            columns.append(((f"{unit} per step at", place), [format_short(x / scale) for x in one.values()], None))
     if seeds > 1:
         caption += f"; means over {seeds} seeds, ± their 95 % interval"
     bold = [
@@ -49,7 +57,8 @@ def paper_table(comparison: Comparison) -> str:
     if any(map(any, bold)):
         caption += ". Bold: best, or not significantly worse"
     if any("–" in texts for _, texts, _ in columns):
-        caption += ". –: not reached with every seed"
+        unreported = any(method.lacks_loss(target.kind) for method in shown)
+        caption += f". –: not {'reported, or not ' if unreported else ''}reached with every seed"
     body = []
     for row, flags in enumerate(bold):
         cells = [escape_latex(texts[row]) for _, texts, _ in columns]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
+from simdist.results.compare.loss_metrics import bytes_to_loss, lacks_loss, time_to_loss
 from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
 from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
@@ -48,7 +48,7 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
     tables = [place.get(run) for place in comparison.panel_networks.values()]
     row += [_cell(one["simulated_seconds"][-1] if one else None, seconds_text, so_far) for one in tables]
     if target.exists:
-        never = Cell("never" if run.finished else "not so far")
+        never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")
         for one in tables:
             time = time_to_loss(one, target.loss, target.kind) if one else math.nan
             row.append(never if time is None else _cell(time, seconds_text))

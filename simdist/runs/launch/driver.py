@@ -148,7 +148,7 @@ def _review(record: LaunchRecord, rows: list[dict[str, Any]], settings: LaunchSe
 
 def _save(recorder: Recorder, record: LaunchRecord, settings: LaunchSettings, extra: dict[str, Any]) -> None:
     """Write all results. The summary is written last, and marks the folder as complete."""
-    rows, ledger, trace = recorder.steps, record.ledger, PerfettoTrace(settings.workers)
+    rows, ledger, trace = recorder.steps, record.ledger, PerfettoTrace(settings.workers, by_step=True)
     sent = record.accounting.finish(trace)
     slow_links = build_link_traffic(settings, record.simulator.network)
     summary = {

@@ -37,12 +37,13 @@ class EventStepTimes:
         steps: the number of steps that the run completed.
         exact: whether to simulate all steps, however many there are.
         stages: the number of pipeline stages.
+        launched: whether the run is a launched script's, whose first and last steps include its setup and teardown.
 
     Attributes:
         simulated_steps: the number of steps, from the first, that are simulated.
     """
 
-    def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1) -> None:
+    def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1, launched: bool = False) -> None:
         self._log = log
         self._steps = steps
         self._waves = list(map(drop_diagnostics, log.waves))
@@ -55,7 +56,7 @@ class EventStepTimes:
         #: The steps after ``_warm_up``, up to ``simulated_steps``, stand for the steps that are not simulated.
         self._warm_up, self.simulated_steps = (0, steps) if exact else self._choose_window()
         #: Whether the last steps differ from those that stand for them, as when a pipeline drains.
-        self._drains = not exact and stages > 1 and self.simulated_steps == steps
+        self._drains = not exact and (stages > 1 or launched) and self.simulated_steps == steps
         if self._drains:
             self._warm_up, self.simulated_steps = self._choose_steady_window(stages)
 

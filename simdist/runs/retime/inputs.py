@@ -17,6 +17,7 @@ from simdist.errors import InputError
 from simdist.registry import to_absolute_import_path
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
+from simdist.results.launched_scripts import is_launched
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.timing_config import Conditions
@@ -48,6 +49,11 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
     for key, values in (given or {}).items():
         _drop_replaced_section(sections, key, values)
     return validate_settings(Conditions, sections, str(file))
+
+
+def was_launched(run: Path) -> bool:
+    """Return whether ``simdist launch`` wrote a run folder."""
+    return is_launched(read_yaml(run / "scenario.yaml"))
 
 
 def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]) -> None:

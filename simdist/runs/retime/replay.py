@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, repeat
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,9 +29,10 @@ from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.event.accounting import StepAccounting
+from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes, list_former_conditions
-from simdist.runs.retime.inputs import check_roots, check_workers
+from simdist.runs.retime.inputs import check_roots, check_workers, was_launched
 from simdist.runs.timing_builders import build_step_simulator, build_timeline, describe_routing
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
@@ -50,6 +51,7 @@ class ReplayResult:
         sha256: the ledger's hash.
         trace: a trace of the first steps, if requested.
         traffic: the network and the transfers of each mesh that the run used.
+        headline: the entries of ``summary.json`` that only a launched script has.
     """
 
     columns: dict[str, list[Any]]
@@ -59,6 +61,7 @@ class ReplayResult:
     trace: PerfettoTrace | None
     conditions: Conditions
     traffic: Sequence[MeshTraffic]
+    headline: dict[str, Any] = field(default_factory=dict)
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
@@ -112,6 +115,7 @@ class RecordedRun(ABC):
             **self.summary,
             "simulated_seconds": seconds[-1] if seconds else 0.0,
             **mean_times(priced.columns),
+            **priced.headline,
             "bottleneck_bytes_per_step": priced.count_link_bytes(),
             "sent_bytes_total": (priced.columns["sent_bytes_total"] or [0])[-1],
             "sent_bytes_per_worker_per_step": sum(sent) / max(1, len(sent)),
@@ -267,7 +271,7 @@ class RecordedEventRun(RecordedRun):
 
     def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)
-        self._transcript = transcript
+        self._transcript, self._launched = transcript, was_launched(folder)
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
         columns: dict[str, list[Any]] = {
@@ -286,16 +290,17 @@ class RecordedEventRun(RecordedRun):
         ledger = Ledger(conditions.mesh.shape, pricer.plans)
         accounting = StepAccounting(ledger, timeline, conditions.workers, add_row)
         replay = StepReplay(timeline, accounting, self._transcript)
-        if self.summary.get("status") == "stopped":
+        if self.summary.get("status") in ("stopped", "interrupted", "failed"):
             accounting.last_step = len(self.steps.step_numbers)
             replay.run_incomplete_steps()
         else:
             replay.run()
-        trace = PerfettoTrace(conditions.workers) if traced else None
+        trace = PerfettoTrace(conditions.workers, by_step=self._launched) if traced else None
         accounting.finish(trace)
         self.check_step_count(accounting.step)
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
+        rows = [{"simulated_seconds": seconds} for seconds in columns["simulated_seconds"]]
         return ReplayResult(
             columns,
             LedgerTable(ledger),
@@ -304,6 +309,7 @@ class RecordedEventRun(RecordedRun):
             trace,
             conditions,
             [MeshTraffic(conditions, pricer.network, ledger.count_transfers())],
+            summarize_steps(rows, ledger) if self._launched else {},
         )
 
     def simulate_seconds(self, conditions: Conditions) -> float:

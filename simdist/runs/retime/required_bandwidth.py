@@ -20,6 +20,7 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.run_reader import Run
+from simdist.results.launched_scripts import is_launched
 from simdist.results.summary_tables.utilization import (
     SLOWDOWN_TARGETS,
     UTILIZATION_TARGETS,
@@ -32,7 +33,7 @@ from simdist.runs.retime.inputs import read_recording, read_timing_config, rejec
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import depends_on_bandwidth, find_limiting_settings
 from simdist.scenario.overrides import override
-from simdist.scenario.timing_config import Conditions
+from simdist.scenario.timing_config import Conditions, check_overlap_source
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.timing.lockstep_clock import LockstepClock
 
@@ -79,10 +80,11 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
             try:
                 with reject_time_overflow(run.path):
                     scenario = override(read_timing_config(run.path, given), changes)
+                    check_overlap_source(scenario.overlap, run.launched)
                     program = read_recording(run.path, scenario)
                     checkpointed = run.scenario.get("activation_checkpointing") == "full"
                     if isinstance(program, EventLog):
-                        curve = _analyze_event_run(scenario, program, len(run.steps["step"]), checkpointed)
+                        curve = _analyze_event_run(scenario, program, run, checkpointed)
                         program = (tuple(program.waves),)
                     else:
                         # Use repr() because settings may contain unhashable lists.
@@ -113,6 +115,8 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
 
 def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, float]:
     """Return a string that identifies the workload, and the global batch size for comparing runs of that workload."""
+    if is_launched(scenario):  # only the same command on as many ranks is known to have the same batch size
+        return repr([workers, *map(scenario["launch"].get, ("script", "version", "args"))]), 1.0
     workload = dict(scenario.get("workload") or {})
     batch = workload.pop("batch", 1)
     if not isinstance(batch, int | float):
@@ -129,11 +133,15 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
     return _analyze_run(scenario, useful, seconds)
 
 
-def _analyze_event_run(scenario: Conditions, log: EventLog, steps: int, checkpointed: bool) -> UtilizationCurve:
+def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpointed: bool) -> UtilizationCurve:
     # On links whose rates vary over time, early steps do not represent later ones.
     exact = scenario.network.network(scenario.workers).varies
-    times = EventStepTimes(log, steps, exact, scenario.mesh.stages)
-    curve = _analyze_run(scenario, times.useful_seconds(build_compute(scenario), checkpointed), times.step_seconds)
+    steps = len(run.steps["step"])
+    times = EventStepTimes(log, steps, exact, scenario.mesh.stages, run.launched)
+    useful = times.useful_seconds(build_compute(scenario), checkpointed)
+    if run.launched and not useful:
+        raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
+    curve = _analyze_run(scenario, useful, times.step_seconds)
     return replace(curve, extrapolated_from=times.simulated_steps if times.simulated_steps < steps else None)
 
 

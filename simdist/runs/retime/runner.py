@@ -18,7 +18,7 @@ from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
-from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow
+from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import (
@@ -28,7 +28,7 @@ from simdist.scenario.link_rates import (
     find_missing_units,
     get_other_rate_settings,
 )
-from simdist.scenario.timing_config import Conditions
+from simdist.scenario.timing_config import Conditions, check_overlap_source
 
 #: Traces are written only for up to this many networks, because tracing takes longer than retiming.
 MAX_TRACED_NETWORKS = 10
@@ -129,10 +129,12 @@ def retime_run(
     """
     check_timing_keys(over)
     with reject_time_overflow(run):
-        saved = read_timing_config(run, over)
+        saved, launched = read_timing_config(run, over), was_launched(run)
         recorded = load_recorded_run(run, saved, over)
         target = target or run / "retimed"
         points = use_existing_folder_names(expand_grid(saved, over), target)
+        for point in points:
+            check_overlap_source(point.scenario.overlap, launched)
         varies_bandwidth = "network.bandwidth" in over
         if varies_bandwidth:
             check_bandwidth_used([point.scenario for point in points], saved.network.bandwidth)
@@ -196,9 +198,10 @@ def find_finished_runs(path: Path) -> list[Path]:
     finished = []
     for run in runs:
         file = run / "summary.json"
-        status = (
-            read_json(file, Summary).get("status", "no status in summary.json") if file.exists() else "no summary.json"
-        )
+        summary = read_json(file, Summary) if file.exists() else {"status": "no summary.json"}
+        status = summary.get("status", "no status in summary.json")
+        if status in ("interrupted", "failed") and summary.get("steps") and was_launched(run):
+            status = "stopped"  # a script cannot be resumed, so the steps that it finished are its result
         if status == "diverged" and len(runs) > 1:
             continue  # finished, but without a meaningful duration
         if status not in ("done", "stopped"):  # a run stopped by a callback has a complete record

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
 from simdist.compat.legacy_mixins import LegacyPassOverlap
@@ -53,6 +53,8 @@ class PassOverlap(Overlap, LegacyPassOverlap):
 
     The rest of the step, such as the optimizer update, runs sequentially.
     """
+
+    suits_scripts: ClassVar[bool] = False
 
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)

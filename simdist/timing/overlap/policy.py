@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from simdist.communication.descriptors import StepOps
 from simdist.compat.legacy_mixins import LegacyOverlap
@@ -35,6 +35,10 @@ class Overlap(Settings, LegacyOverlap, ABC):
     Attributes:
         policy: name of the overlap policy.
     """
+
+    #: Whether the policy can simulate the runs of scenarios, and those of launched scripts.
+    suits_scenarios: ClassVar[bool] = True
+    suits_scripts: ClassVar[bool] = True
 
     policy: str
 

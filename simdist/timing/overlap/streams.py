@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, StreamOp, WaveOps
 from simdist.errors import InputError
 from simdist.timing.graph.step_items import StepPosition
@@ -19,6 +21,8 @@ class Streams(Overlap):
         device_streams: whether work on different streams overlaps, as on a GPU. If false, all streams are one, as on a
             CPU: FSDP2 then overlaps nothing, but DDP and ``async_op=True`` still do.
     """
+
+    suits_scenarios: ClassVar[bool] = False
 
     policy: str = "streams"
     device_streams: bool = True

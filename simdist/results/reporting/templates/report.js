@@ -266,7 +266,7 @@ function stepBreakdown(box) {
   }
 }
 
-curves(document.getElementById("curves"), data.curves);
+if (data.curves) curves(document.getElementById("curves"), data.curves);
 stepBreakdown(document.getElementById("inside"));
 
 // --- tables ----------------------------------------------------------------------------------------------------------

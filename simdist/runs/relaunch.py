@@ -1,0 +1,42 @@
+"""``simdist run`` on the folder of a launched script: the checks before the launch is repeated."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
+
+from simdist.errors import InputError
+from simdist.files.import_trust import check_script_allowed
+from simdist.results.io.schemas import Environment, read_json
+from simdist.results.launched_scripts import format_words
+from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
+
+
+def describe_command(script: ScriptSettings) -> str:
+    """Return the command that each rank runs, with its working directory."""
+    words = ["python", *(["-m"] if script.module else []), script.script, *script.args]
+    return f"{format_words(words)} (in {format_words([script.directory])})"
+
+
+def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[str], None]) -> None:
+    """Check that the script named by a run folder or YAML file may run here.
+
+    Args:
+        log: called with a remark if the script has changed since the saved run.
+
+    Raises:
+        InputError: if the active import policy blocks the script, or its directory does not exist.
+    """
+    script = settings.launch
+    file = None if script.module else Path(script.directory, script.script)
+    check_script_allowed(file, Path(script.directory), script.args, describe_command(script))
+    if not Path(script.directory).is_dir():
+        raise InputError(
+            f"launch.directory: got {script.directory!r}, which does not exist; expected the script's working "
+            "directory: --set launch.directory=DIR"
+        )
+    saved = (Path(source) if Path(source).is_dir() else Path(source).parent) / "environment.json"
+    recorded = read_json(saved, Environment).get("script_sha256") if saved.is_file() else None
+    if recorded and file and file.is_file() and hashlib.sha256(file.read_bytes()).hexdigest() != recorded:
+        log(f"{format_words([script.script])} differs from the script of the saved run, so results can differ")
