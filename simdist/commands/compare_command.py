@@ -40,6 +40,8 @@ METRIC_ROWS: Sequence[tuple[str, str, Callable[[float], str]]] = (
 )
 #: Hashes that identify a run's results and inputs: title and key in ``summary.json`` or ``environment.json``.
 HASHES = (("parameters", "params_sha256"), ("ledger", "ledger_sha256"), ("data", "data_sha256"))
+#: The settings that say what is trained, in a scenario and in a launch.
+_SUBJECT_KEYS = ("workload.name", "optimizer.name", "launch.script", "launch.args", "launch.wire.")
 #: Sections of ``environment.json`` that can affect floating-point rounding.
 ENVIRONMENT_SECTIONS = ("versions", "arithmetic")
 
@@ -58,6 +60,8 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
     notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     settings = diff_configs(first.scenario, second.scenario)
+    if first.launched != second.launched:  # most keys exist on one side only, which says nothing about the other
+        settings = {key: pair for key, pair in settings.items() if None not in pair or key.startswith(_SUBJECT_KEYS)}
     numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
     if numbers["step_seconds"] == (None, None):  # only launched scripts have it
         del numbers["step_seconds"]

@@ -93,12 +93,17 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
             "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
             "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
             **{
-                title: "-" if (duration := summary[f"{column}_per_step"]) is None else format_time(duration)
+                title: "-" if (duration := summary[f"{column}_per_step"]) is None else _format_seconds(duration)
                 for title, column in zip(("compute", "exposed", "hidden"), STEP_TIME_COLUMNS, strict=True)
             },
         }
         rows.append(({title: value_label(changes[key]) for key, title in titles.items()}, numbers))
     return rows
+
+
+def _format_seconds(seconds: float) -> str:
+    """Format a difference of clock readings, whose rounding error would otherwise appear as a tiny duration."""
+    return format_time(seconds if seconds >= 1e-15 else 0.0)
 
 
 def _format_bytes(size: float | None) -> str:
