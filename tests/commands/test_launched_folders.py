@@ -38,14 +38,15 @@ Launch = Callable[..., Path]
 
 def record_step(rank: int, size: int) -> StepOps:
     """Return a step whose gather overlaps the forward pass from another stream, and which ends in irecv, isend."""
+    gather = CollectiveOp("all_gather", "workers", "param_gather", "w", "fp32", size)
     return (
-        (CollectiveOp("all_gather", "workers", "param_gather", "w", "fp32", size), StreamOp(lane="group", action="issue")),
+        (gather, StreamOp(lane="group", action="issue")),
         (StreamOp(lane="device", stream=1, after=(1,), action="wait"),),
         (ComputeOp(1e11, purpose="forward", what="forward"), StreamOp()),
         (ReceiveOp(1 - rank, "x"), StreamOp(lane="own", after=(1, 2))),
         (SendOp(1 - rank, 64, "script", "x", "fp32", "x", True), StreamOp(lane="own", after=(2, 3))),
         (StreamOp(after=(1, 2)),),
-    )  # fmt: skip
+    )
 
 
 def start_ranks(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRecord | Outcome, None, None]:
@@ -168,7 +169,7 @@ def test_report_tells_missing_losses_from_divergence(launch: Launch, call: Call)
         launch(name, f"--{name}")
     report = read_result(call, "report", "runs")
     losses = {row["method"]: row["final training loss"] for row in report["methods"]}
-    assert losses == {"train.py --nan": "inf", "train.py --silent": None, "train.py --sparse": pytest.approx(5.5)}
+    assert losses == {"train.py --nan": "inf", "train.py --silent": "–", "train.py --sparse": pytest.approx(5.5)}
     assert [*report["experiment"]] == ["Script", "Network"]
     assert len(report["bandwidth_needed"]) == 3
 

@@ -49,13 +49,22 @@ def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, f
     return shares if len(shares) == len(runs) else {}
 
 
+def _tabulate_traffic(run: Run) -> dict[tuple[str, ...], float]:
+    """Return all workers' bytes per step by purpose and axis. A script's default process group goes unnamed."""
+    table: dict[tuple[str, ...], float] = {}
+    for (purpose, axis), size in run.bytes_by("purpose", "axis", per_worker=False).items():
+        key = purpose, "" if run.launched and axis == "workers" else axis
+        table[key] = table.get(key, 0.0) + size
+    return table
+
+
 @with_style
 def plot_bytes_by_purpose(comparison: Comparison) -> Figure:
     """Draw each method's bytes per step (first seed) as a bar stacked by purpose and mesh axis.
 
     A second bar above it shows the bytes on links whose rate is ``network.bandwidth``, if they differ from the total.
     """
-    tables = [run.bytes_by("purpose", "axis", per_worker=False) for run in comparison.first_runs.values()]
+    tables = [*map(_tabulate_traffic, comparison.first_runs.values())]
     total = {key: sum(table.get(key, 0.0) for table in tables) for table in tables for key in table}
     keys = sorted((key for key in total if total[key] > 0), key=lambda key: (-total[key], key))
     scale, unit = size_scale(max(sum(table.values()) for table in tables))

@@ -195,7 +195,7 @@ def _bytes(comparison: Comparison) -> ReportFigure:
         return ReportFigure("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
     if not any(sum(run.bytes_by_purpose.values()) > 0 for run in runs):
         return ReportFigure("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
-    axis = "mesh axis or process group" if comparison.has_scripts else "mesh axis"
+    axis = "mesh axis or subgroup" if comparison.has_scripts else "mesh axis"
     caption = f"Mean over steps, summed over workers. The {axis} that carries the traffic is in parentheses."
     return ReportFigure("bytes_by_purpose", title, caption, plot_bytes_by_purpose(comparison))
 

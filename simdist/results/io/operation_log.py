@@ -166,7 +166,8 @@ def _parse_transcript(data: Any) -> EventLog:
             asked.extend(steps[_check_index(step, len(steps), "steps")])
         asked.extend(() if "steps" in entry else look_up(entry["asked"]))
         reports = {turn: [(int(step), dict(numbers)) for step, numbers in ended] for turn, ended in entry["reports"]}
-        kept = range(len(asked) + bool(entry["ended"]))
+        # A launched script's log ends with a whole step, even if the script failed.
+        kept = range(len(asked) + bool(entry["ended"] or "steps" in entry))
         transcript.reports[worker].update(sorted((turn, x) for turn, x in reports.items() if x and turn in kept))
         if entry["ended"]:
             transcript.ended.add(worker)
