@@ -23,7 +23,7 @@ from simdist.machine.tempdirs import remove_abandoned
 
 app = typer.Typer(
     name="simdist",
-    help="A testbed for distributed training without a cluster: real training, counted bytes, simulated network time.",
+    help="Distributed training without a cluster: counted bytes and simulated time.",
     epilog=example("simdist demo", "simdist init && simdist run scenario.py"),
     no_args_is_help=True,
     add_completion=False,

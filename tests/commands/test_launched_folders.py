@@ -25,6 +25,7 @@ from simdist.results.io.run_reader import read_run
 from simdist.results.live_status import write_progress
 from simdist.results.reporting.explorer_data import build_explorer_data
 from simdist.runs.launch import driver
+from simdist.runs.retime import required_bandwidth
 from tests.runs.resumed_runs import Call, call
 
 __all__ = ["call"]
@@ -184,6 +185,15 @@ def test_report_without_losses_compares_step_times(launch: Launch, call: Call) -
     explorer = build_explorer_data(compare([Path("runs")]))
     timeline = explorer["steps"][0]["timeline"]
     assert (explorer["curves"], timeline["step"] > 1, "sleep" in timeline["rows"]) == (None, True, False)
+
+
+def test_bandwidth_search_is_bounded(launch: Launch, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = read_run(launch("a"))
+    assert [row.extrapolated_from for row in required_bandwidth.tabulate_utilization([run]).rows] == [2]
+    monkeypatch.setattr(required_bandwidth, "MAX_SCRIPT_STEPS", 1)
+    monkeypatch.setattr(required_bandwidth, "MAX_SCRIPT_WAVES", 1)
+    table = required_bandwidth.tabulate_utilization([run])
+    assert (table.rows, len(table.left_out)) == ([], 1)
 
 
 @pytest.mark.slow

@@ -217,6 +217,8 @@ def _utilization(comparison: Comparison, used: UtilizationTable | None) -> Repor
     title = "Compute utilization: share of time in forward and backward passes"
     if used is None or not used.bandwidth_rows:
         reason = "utilization was not computed; simdist report does so for synchronous runs with a single bandwidth"
+        if used is not None and comparison.has_scripts:
+            reason = "; ".join(dict.fromkeys(used.left_out.values())) or reason
         return ReportFigure("computing_vs_bandwidth", title, "", None, reason, applicable=used is not None)
     bubbles = "pipeline bubbles, " if has_pipeline(comparison.shown_runs) else ""
     caption = (

@@ -89,6 +89,10 @@ class EventStepTimes:
         last = (steps - 1) % period + 1 + cycles * period  # leaves whole cycles
         return (0, steps) if last >= steps else (last - math.ceil(cycles / 2) * period, last)
 
+    def count_simulated_waves(self) -> int:
+        """Return the number of waves, over all workers, that :meth:`step_seconds` simulates."""
+        return sum(len(waves) for step in self._issued[: self.simulated_steps] for waves in step)
+
     def _mean(self, warm_up: float, total: float) -> float:
         """Return the mean per step of the whole run, given the totals after the warm-up and the simulated steps."""
         repeats = (self._steps - self.simulated_steps) / max(1, self.simulated_steps - self._warm_up)

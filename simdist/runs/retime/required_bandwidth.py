@@ -49,6 +49,8 @@ INSTANT_NETWORK = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
 BOTTLENECK_FACTOR = 1.05
 #: The bisection finds bandwidths to within 1%.
 SEARCH_TOLERANCE = 1.01
+#: A launched script is left out if a search, which simulates it about 80 times, needs more steps and more waves.
+MAX_SCRIPT_STEPS, MAX_SCRIPT_WAVES = 10, 10_000
 
 
 def tabulate_method_utilization(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilizationTable:
@@ -138,6 +140,11 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
     exact = scenario.network.network(scenario.workers).varies
     steps = len(run.steps["step"])
     times = EventStepTimes(log, steps, exact, scenario.mesh.stages, run.launched)
+    if run.launched and times.simulated_steps > MAX_SCRIPT_STEPS and times.count_simulated_waves() > MAX_SCRIPT_WAVES:
+        raise InputError(
+            f"the script's steps do not repeat soon enough, so a search would simulate {times.simulated_steps} steps "
+            "at each bandwidth; use `simdist retime`, or launch a shorter run"
+        )
     useful = times.useful_seconds(build_compute(scenario), checkpointed)
     if run.launched and not useful:
         raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
