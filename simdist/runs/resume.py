@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from simdist.compat.folder_format import check_folder
 from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
 from simdist.errors import InputError, format_command
 from simdist.results.io.checkpoints import CheckpointManager
@@ -57,6 +58,7 @@ def resume(
     """
     if detect_folder_kind(folder) != "run":
         raise InputError(f"got {str(folder)!r}, which is not a run folder; expected a folder written by `simdist run`")
+    check_folder(folder)
     if is_launched(read_yaml(folder / "scenario.yaml")):
         raise InputError(
             f"got {str(folder)!r}, the run of a launched script, whose state only the script can save; expected the "
