@@ -1,5 +1,10 @@
 """On several ranks, the torch optimizers agree with one process, with the rules' own driver and with the scenario."""
 
+import os
+import re
+import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -60,6 +65,31 @@ def test_example_agrees_with_its_scenario_in_loss_and_bytes(launched, tmp_path, 
     assert losses == pytest.approx(expected_losses, rel=1e-12)
     assert sent == expected_sent
     assert {"optimizer", "grad_reduce"} <= {purpose for _, purpose, _ in sent}
+
+
+def test_example_trains_alike_under_torchrun():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    # Forked ranks share the imports, which take most of the time.
+    torchrun = "import simdist.optim, torch._dynamo, torch.distributed.run; torch.distributed.run.main()"
+    command = [sys.executable, "-c", torchrun, "--nproc-per-node=2", "--start-method=fork", "--master-addr=127.0.0.1"]
+    command += [f"--master-port={port}", "--run-path", example.__file__, f"--steps={STEPS}", "--dtype=float64"]
+    loopback = "lo0" if sys.platform == "darwin" else "lo"
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": loopback, "PYTHONPATH": str(Path(__file__).parents[2])}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+    model, expected = example.make_model().double(), []
+    optimizer = OrthDion(model, **example.SETTINGS)
+    batches = example.TensorBatches(example.make_data().tensors, 0.1, 0, example.BATCH, 0, torch.float64, "cpu")
+    for step in range(1, STEPS + 1):
+        losses = [example.compute_loss(model(x), y) for x, y in (batches.batch(rank, step) for rank in range(2))]
+        expected.append(losses[0].item())
+        optimizer.zero_grad()
+        (sum(losses) / 2).backward()
+        optimizer.step()
+    assert [float(x) for x in re.findall(r"loss (\S+)", done.stdout)] == pytest.approx(expected, rel=1e-12)
 
 
 @pytest.mark.parametrize(("name", "mesh"), RULE_RUNS, ids=str)
