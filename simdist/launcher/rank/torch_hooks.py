@@ -17,6 +17,7 @@ from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.process_group import RecordingGroup
 from simdist.launcher.rank.store import HubStore
+from simdist.launcher.rank.sync_batch_norm import allow_sync_batch_norm
 
 #: The (major, minor) versions of torch that the tests have passed with.
 SUPPORTED_TORCH = ((2, 13),)
@@ -27,6 +28,7 @@ def install_hooks(context: RankContext) -> list[str]:
     _replace_groups(context)
     _replace_streams(context)
     _watch_backward(context)
+    allow_sync_batch_norm()
     _watch_ddp_hooks(context)
     if tuple(map(int, torch.__version__.split(".")[:2])) in SUPPORTED_TORCH:
         return []
@@ -62,6 +64,8 @@ def _replace_groups(context: RankContext) -> None:
         return group, own_store
 
     c10d.rendezvous, c10d._new_process_group_helper = rendezvous, create_group
+    # The hub detects every wait that cannot end, so groups need no timeout.
+    c10d._set_pg_timeout = lambda timeout, group=None: None
 
 
 def _replace_streams(context: RankContext) -> None:

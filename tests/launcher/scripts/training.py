@@ -1,6 +1,7 @@
 """PyTorch's parallel wrappers, one after another on four ranks. Each must train as a plain loop on all batches does."""
 
 import contextlib
+import copy
 import sys
 
 import torch
@@ -99,4 +100,12 @@ for batches in data:
     optimizer.step()
     optimizer.zero_grad()
 torch.testing.assert_close(layer.weight, plain.layers[rank].weight, rtol=0, atol=1e-12)
+
+whole = nn.Sequential(Model(), nn.BatchNorm1d(WIDTH), Model())
+synced = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(whole))
+whole(every(data[0])).pow(3).mean().backward()
+wrapped = DistributedDataParallel(synced)
+wrapped(own(data[0])).pow(3).mean().backward()
+torch.testing.assert_close(synced.state_dict(), whole.state_dict(), rtol=0, atol=1e-12)
+torch.testing.assert_close(*([x.grad for x in m.parameters()] for m in (synced, whole)), rtol=0, atol=1e-12)
 dist.destroy_process_group()
