@@ -32,7 +32,8 @@ class ByteModel(nn.Module):
         x, mask = self.embed(tokens) + self.positions.weight, nn.Transformer.generate_square_subsequent_mask(CONTEXT)
         for block in self.blocks:
             x = block(x, mask.to(x.dtype), is_causal=True)
-        return self.head(self.norm(x).flatten(0, 1))
+        logits: torch.Tensor = self.head(self.norm(x).flatten(0, 1))
+        return logits
 
 
 def main() -> None:

@@ -161,7 +161,7 @@ def _describe_losses(first_difference: int | None, first: Run, second: Run) -> s
     if silent := [run.label for run in (first, second) if lacks_loss(run, "training")]:
         return f"training losses: not recorded in {' and '.join(silent)}"
     steps = [run.steps["step"][~np.isnan(run.steps["train_loss"])] for run in (first, second)]
-    common = np.intersect1d(*steps) if first.launched or second.launched else first.steps["step"]
+    common = np.intersect1d(steps[0], steps[1]) if first.launched or second.launched else first.steps["step"]
     if first_difference is None:
         return f"training losses: {'identical in all' if len(common) else 'recorded in no'} common steps"
     index = int(np.searchsorted(first.steps["step"], first_difference))

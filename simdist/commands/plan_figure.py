@@ -52,5 +52,7 @@ def _space_phases(planned: RunEstimate) -> tuple[list[str], list[tuple[float, fl
     timed = (*PASSES, OPTIMIZER)  # other snapshots are instants within the preceding phase
     sizes = Counter((moment.what, moment.micro) for moment in moments)
     widths = (1 / sizes[moment.what, moment.micro] if moment.what in timed else 0.0 for moment in moments)
-    names = accumulate((moment.what for moment in moments), lambda before, name: name if name in timed else before)
-    return list(names), list(pairwise(accumulate(widths, initial=0.0)))
+    names: list[str] = []
+    for moment in moments:
+        names.append(moment.what if moment.what in timed or not names else names[-1])
+    return names, list(pairwise(accumulate(widths, initial=0.0)))

@@ -72,7 +72,7 @@ def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, 
     else:
         whole = inputs[root].clone() if op in ("broadcast", "scatter") else _reduce(inputs, call.detail)
     if op in ("reduce_scatter", "scatter"):
-        return whole.split(list(calls[root].inputs))
+        return list(whole.split(list(calls[root].inputs)))
     return [whole if one.outputs else None for one in calls]
 
 

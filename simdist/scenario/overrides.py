@@ -31,7 +31,7 @@ from simdist.scenario.validation_errors import validate_settings
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
 
-S = TypeVar("S", "Scenario", Conditions)
+S = TypeVar("S", bound="Scenario | Conditions")
 
 
 def parse_set(texts: Iterable[str]) -> dict[str, Any]:

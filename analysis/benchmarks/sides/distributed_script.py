@@ -27,7 +27,7 @@ def train(method: str, steps: int, ancestor: int) -> dict[str, Any]:
     for _ in range(steps):
         began = time.perf_counter()
         loss = training.forward()
-        loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        loss.backward()
         training.update()
         losses.append(loss.item())
         seconds.append(time.perf_counter() - began)

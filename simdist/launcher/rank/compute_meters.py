@@ -72,10 +72,11 @@ class ThreadTimeMeter(ComputeMeter):
     """Measures the CPU time of the main thread, and records it as the FLOPs that take the simulated device as long."""
 
     def __init__(self, flops_per_second: float) -> None:
-        self._rate, self._seconds, self._since = flops_per_second, 0.0, None
+        self._rate, self._seconds = flops_per_second, 0.0
+        self._since: float | None = None
 
     def start(self, on_read: Callable[[], None]) -> None:
-        self._since: float | None = time.thread_time()
+        self._since = time.thread_time()
 
     def _stop(self) -> bool:
         if self._since is None:

@@ -39,7 +39,8 @@ class ShardedRandomState:
 
     @contextmanager
     def _distribute_region(self, spec: Any, generator: torch.Generator | None = None) -> Iterator[None]:
-        token = int(torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator).tolist())
+        draw: Any = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+        token: int = draw.tolist()  # unlike item(), not recorded as a synchronization with the device
         if generator is None and token not in self._offsets:
             # A recomputation restores the CPU's generator, so it draws the same token and gets the same offset.
             self._offsets[token], self._offset = self._offset, self._offset + 1

@@ -55,7 +55,7 @@ def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: Shard
     vars(cuda.nccl).update(version=lambda: _NCCL_VERSION)
     vars(cuda.profiler).update(start=_ignore, stop=_ignore)
     # With a CUDA build of torch, this would choose the GPU for default meshes and barriers.
-    torch._C._get_accelerator = lambda check=False: torch.device("cpu")  # type: ignore[misc]
+    torch._C._get_accelerator = lambda check=False: torch.device("cpu")
 
 
 def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:

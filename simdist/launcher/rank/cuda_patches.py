@@ -63,7 +63,7 @@ class BuiltinProxy:
         return hash(self._original)
 
     def __reduce__(self) -> str:
-        return self.__qualname__
+        return str(self.__qualname__)
 
 
 def make_class_proxy(original: type, construct: Callable[..., Any]) -> type:

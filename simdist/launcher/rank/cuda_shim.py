@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 from simdist.launcher.rank import streams
@@ -133,7 +134,7 @@ def _redirect_distributed(device: CudaDevice, available: bool) -> None:
     rewrite_arguments(FullyShardedDataParallel, "__init__", translate_fsdp1)
     rewrite_arguments(c10d, "init_process_group", choose_backend)
     rewrite_arguments(torch.nn.parallel.DistributedDataParallel, "__init__", drop_devices)
-    rewrite_arguments(dist.DeviceMesh, "__init__", translate_mesh)
+    rewrite_arguments(DeviceMesh, "__init__", translate_mesh)
     vars(c10d)["default_pg_nccl_timeout"] = c10d.default_pg_timeout  # a CPU build has none, and warns
     vars(dist).update(init_process_group=c10d.init_process_group)
     vars(dist).update(is_nccl_available=choose_by_caller(lambda: available, c10d.is_nccl_available))

@@ -32,7 +32,8 @@ def redirect_tensors(device: CudaDevice) -> None:
     """Make every function that places a tensor, module or generator accept a CUDA device."""
     _redirect_factories(device)
     _redirect_moves(device)
-    parse, restore, generator = torch._C._nn._parse_to, torch.serialization.default_restore_location, torch.Generator
+    parse, generator = torch._C._nn._parse_to, torch.Generator
+    restore: Any = torch.serialization.default_restore_location
 
     def parse_module_move(*args: Any, **kwargs: Any) -> Any:
         if "device" in kwargs:

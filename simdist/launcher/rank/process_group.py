@@ -4,6 +4,9 @@ Subclassing it in Python intercepts the calls from C++ as well, such as those of
 collectives. The method names and signatures are those of ``c10d::ProcessGroup``.
 """
 
+# The stubs of the base class also list convenience overloads, which neither torch.distributed nor C++ calls.
+# mypy: disable-error-code="override,assignment"
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -23,7 +26,7 @@ class RecordingGroup(dist.ProcessGroup):
     """A process group whose results come from the hub, and whose calls are recorded."""
 
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
-        super().__init__(members.index(context.rank), len(members))
+        super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
         self._context, self._communicator = context, Communicator(context, members)
         self._name, self._description, self._store = name, description, store
         self._coalesced: list[Work] | None = None
@@ -70,7 +73,7 @@ class RecordingGroup(dist.ProcessGroup):
         return self._wrap([self._communicator.start_collective(op, inputs, outputs, **options)], outputs)
 
     def _reduce(self, op: str, inputs: Sequence[Tensor], outputs: Sequence[Tensor], opts: Any, **options: Any) -> Work:
-        reduction = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
+        reduction: Any = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
         name = getattr(reduction, "op", reduction).name
         if name == "PREMUL_SUM":
             name, inputs = "SUM", [x * reduction.__getstate__()[1] for x in inputs]

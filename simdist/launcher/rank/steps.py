@@ -50,11 +50,7 @@ class StepTracker:
     def log(self, metrics: Mapping[str, SupportsFloat], end_step: bool = False) -> None:
         """Add to the current step's metrics; see :func:`simdist.log`."""
         for name, value in metrics.items():
-            value = value.detach() if isinstance(value, torch.Tensor) else value
-            value = value.full_tensor() if hasattr(value, "full_tensor") else value
-            self._metrics[name].append(
-                float(value.tolist() if isinstance(value, torch.Tensor) and not value.ndim else value)
-            )
+            self._metrics[name].append(_read_number(value))
         if end_step:
             self._explicit = self._updated = True
             self.end_step()
@@ -132,6 +128,14 @@ class StepTracker:
             self._watch_forward()
         else:
             self.end_step()
+
+
+def _read_number(value: Any) -> float:
+    """Convert a number or a one-element tensor, without the host synchronization that ``item()`` would record."""
+    if not isinstance(value, torch.Tensor):
+        return float(value)
+    whole: Any = value.detach()
+    return float((whole.full_tensor() if hasattr(whole, "full_tensor") else whole).reshape(()).tolist())
 
 
 def _count_local_bytes(x: Any) -> int:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import torch.distributed as dist
+from torch._C._distributed_c10d import Store
 
 from simdist.launcher.protocol import StoreRequest
 from simdist.launcher.rank.connection import HubConnection
 
 
-class HubStore(dist.Store):
+class HubStore(Store):
     """A store that opens no port, and whose waits the hub can see when it looks for a deadlock."""
 
     def __init__(self, hub: HubConnection) -> None:

@@ -60,7 +60,7 @@ class Event:
         self._wall_seconds = 0.0
 
     def record(self, stream: Stream | None = None) -> None:
-        self._entries = Stream.recorder.mark(stream and stream.lane)
+        self._entries = Stream.recorder.mark(stream.lane if stream else None)
         self._wall_seconds = time.perf_counter()
 
     def elapsed_time(self, end_event: Event) -> float:
@@ -68,7 +68,7 @@ class Event:
         return (end_event._wall_seconds - self._wall_seconds) * 1e3
 
     def wait(self, stream: Stream | None = None) -> None:
-        Stream.recorder.wait(self._entries, stream and stream.lane)
+        Stream.recorder.wait(self._entries, stream.lane if stream else None)
 
     def synchronize(self) -> None:
         Stream.recorder.block_host(self._entries)

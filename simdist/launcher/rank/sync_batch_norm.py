@@ -49,7 +49,9 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
     shape = (-1,) + (1,) * (x.ndim - 2)
     x = (x - mean.view(shape)) * (variance + layer.eps).rsqrt().view(shape)
     x = x if layer.weight is None else x * layer.weight.view(shape)
-    return (x if layer.bias is None else x + layer.bias.view(shape)).to(input.dtype)
+    x = x if layer.bias is None else x + layer.bias.view(shape)
+    output: Tensor = x.to(input.dtype)
+    return output
 
 
 def allow_sync_batch_norm() -> None:

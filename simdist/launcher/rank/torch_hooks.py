@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
+import torch.distributed
+from torch._C._distributed_c10d import PrefixStore
 
 from simdist.errors import ProgramError
 from simdist.launcher.rank import streams
@@ -37,6 +37,7 @@ def install_hooks(context: RankContext) -> list[str]:
 
 
 def _replace_groups(context: RankContext) -> None:
+    c10d: Any = torch.distributed.distributed_c10d
     store, workers = HubStore(context.hub), context.spec.workers
 
     def rendezvous(url: str, rank: int = -1, world_size: int = -1, **options: Any) -> Iterator[tuple[Any, int, int]]:
@@ -55,7 +56,7 @@ def _replace_groups(context: RankContext) -> None:
             return existing, c10d._world.pg_map[existing][1]
         if ranks and context.rank not in ranks:
             return c10d.GroupMember.NON_GROUP_MEMBER, None
-        own_store = dist.PrefixStore(f"{name}/", store)
+        own_store = PrefixStore(f"{name}/", store)
         description = options.get("group_desc") or "undefined"
         group = RecordingGroup(context, tuple(ranks or range(workers)), name, description, own_store)
         config = f"cpu:{backend},cuda:{backend}" if backend in ("gloo", "nccl") else "cpu:gloo,cuda:nccl"
@@ -83,7 +84,8 @@ def _replace_streams(context: RankContext) -> None:
 
 
 def _watch_backward(context: RankContext) -> None:
-    run_backward, meter, recorder = torch.autograd._engine_run_backward, context.meter, context.recorder
+    autograd: Any = torch.autograd
+    run_backward, meter, recorder = autograd._engine_run_backward, context.meter, context.recorder
 
     def record_backward(*args: Any, **kwargs: Any) -> Any:
         recorder.flush()
@@ -97,11 +99,11 @@ def _watch_backward(context: RankContext) -> None:
             while outer != "backward" and context.backward_streams:
                 recorder.wait(context.backward_streams.pop().frontier)
 
-    torch.autograd._engine_run_backward = record_backward
+    autograd._engine_run_backward = record_backward
 
 
 def _watch_ddp_hooks(context: RankContext) -> None:
-    hooks: Any = dist
+    hooks: Any = torch.distributed
     register = hooks._register_comm_hook
 
     def register_watched(reducer: Any, state: Any, hook: Any) -> None:

@@ -173,7 +173,7 @@ def _draw_messages(axes: Axes, messages: Sequence[StageSpan]) -> dict[str, Any]:
         lines.setdefault(_MESSAGES.get(span.purpose, _OTHER_MESSAGES), []).append(line)
     for (_, color, style), some in lines.items():
         axes.add_collection(LineCollection(some, colors=color, linestyles=style, linewidths=0.8, zorder=4))
-    return {name: Line2D([], [], color=color, linestyle=style, linewidth=1.2) for name, color, style in lines}
+    return {name: Line2D([], [], color=color, ls=style, linewidth=1.2) for name, color, style in lines}
 
 
 def _label_passes(

@@ -46,7 +46,7 @@ def launch_script(
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     spec = build_spec(settings)
-    environment = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
+    environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     folder = out if out is not None else create_unique_folder(Path("runs") / settings.name)
     with claim_folder(folder, "run", made=out is None) as claim, ExitStack() as ranks:

@@ -137,7 +137,8 @@ class MorphedDecoder(AdaptedDecoder):
             return transform
         # LayerNorm subtracts the mean, which commutes with T if T fixes the all-ones vector and its complement.
         axes: Tensor = torch.linalg.qr(torch.ones(self.width, 1, dtype=torch.float64), mode="complete").Q
-        return axes @ torch.block_diag(transform.new_ones(1, 1), transform) @ axes.mT
+        block: Tensor = torch.block_diag(transform.new_ones(1, 1), transform)
+        return axes @ block @ axes.mT
 
     def state_dict(self, values: Values) -> dict[str, Any]:
         """Return the ordinary model with the same function. This needs the stages of one step, bridges included."""
