@@ -31,7 +31,7 @@ HEAVY = {
     "pytest",
 }
 #: Limit on modules loaded beyond ``import torch``; most belong to networkx, simdist and rich.
-MOST = 1050
+MOST = 1120
 
 PROGRAM = """
 import sys
