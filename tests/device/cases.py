@@ -20,6 +20,15 @@ BASE = {
     "checkpoint": {"every": SAVED_STEP},
 }
 REPLICAS = {"mesh": {"replicas": 4}}
+#: Two stages of a decoder, which every pipeline schedule supports.
+STAGES = {
+    "workload": {
+        **{"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "hidden": 8},
+        **{"context": 4, "batch": 1, "validation_batches": 1},
+    },
+    "mesh": {"replicas": 2, "stages": 2},
+    "accumulate": 2,
+}
 
 #: Settings that a method requires, or without which so small a run would not reach its main path.
 _SETTINGS = {
@@ -32,6 +41,7 @@ _SETTINGS = {
     "orth_dion": {"rank": 4},
     "powersgd": {"rank": 1},
     "streaming_diloco": {"every": 1, "fragments": 2},
+    "subspace": {"rank": 2},
 }
 
 
@@ -42,6 +52,8 @@ def _configure(name, **settings):
 def _schedule_case(name):
     periodic = "every" in schedules.get(name).model_fields
     case = {"schedule": _configure(name, **({"every": 1} if periodic else {}))}
+    if schedules.get(name).__module__.startswith("simdist.schedules.pipeline."):
+        return {**case, **STAGES, "steps": 8}
     if schedules.get(name).uniform:
         return case
     # With a slow worker, the checkpoint has messages in flight and workers in the middle of a step.
