@@ -121,10 +121,14 @@ class RunCheckpointer:
         return latest
 
     def is_due(self, step: int) -> bool:
-        """Return whether a checkpoint should be saved after ``step``."""
+        """Return whether a checkpoint should be saved after ``step``.
+
+        Several steps can end at once when a delayed transfer arrives. A checkpoint that was due after one of them is
+        saved after the last.
+        """
         if step in (0, self.step) or not self._enabled:
             return False
-        if self._settings.every is not None and step % self._settings.every == 0:
+        if self._settings.every is not None and step // self._settings.every > self.step // self._settings.every:
             return True
         # Skip a time-based checkpoint after the last step, when there is no work left to lose.
         return time.monotonic() >= self._due_at and step < self._scenario.steps

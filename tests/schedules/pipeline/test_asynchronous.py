@@ -216,3 +216,22 @@ def test_the_delay_hides_the_averaging():
 def test_the_rate_ends_at_its_final_value():
     rates = [AsyncMesh().compute_rate(merge, 3010) for merge in (0, 999, 1999, 2999)]
     assert rates == pytest.approx([0.5, 0.5, 0.255, 0.01])
+
+
+def test_a_checkpoint_is_saved_when_its_step_ends_together_with_later_ones(tmp_path):
+    # The exchange of step 4 is merged in step 8, so steps 4 to 7 end at once.
+    settings = {
+        "steps": 12,
+        "workload": {"name": "teacher", "matrices": 1},
+        "mesh": {"replicas": 2},
+        "optimizer": {"name": "sgd", "lr": 0.01},
+        "schedule": {"name": "async_mesh", "every": 4, "delay": 1},
+        "checkpoint": {"every": 4},
+    }
+    saved = {}
+
+    def list_checkpoints(row):
+        saved[row["step"]] = len(list(tmp_path.glob("run/checkpoints/step-*")))
+
+    simdist.run(simdist.Scenario.from_dict(settings), tmp_path / "run", progress=False, on_step=list_checkpoints)
+    assert (saved[4], saved[8]) == (0, 1)
