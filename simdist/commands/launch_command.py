@@ -81,7 +81,7 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
     if kinds and seconds:
         first = kinds[0]
         share = min(1.0, first["seconds_per_step"] / seconds)
-        lines[0] += f" The longest transfer is {first['op']} ({first['purpose']}), in flight for {share:.0%} of it."
+        lines[0] += f" {first['op']} ({first['purpose']}) is in flight longest, for {share:.0%} of it."
         rows = [("per step", "calls", "sent per worker", "in flight")]
         rows += [
             (

@@ -27,6 +27,7 @@ from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
+from simdist.scenario.launch_settings import configure_launch
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
 from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
 from tests.pages.not_run import FINE_TUNING, NOT_RUN, reason
@@ -107,6 +108,10 @@ def _validate_simdist_command(words: list[str]) -> None:
         changes = [*changes, f"engine.name={engine}"]
     if name == "plan":
         assert build_plan_scenarios(given["model"], parse_set(changes), parse_over(over))
+        return
+    if name == "launch":
+        assert Path(given["script"]).is_file() or not given["script"].startswith("scenarios/"), words
+        assert configure_launch({"script": given["script"]}, given["workers"], parse_set(changes))
         return
     if name == "retime":
         check_timing_keys([*parse_set(changes), *parse_over(over)])

@@ -76,8 +76,8 @@ def key_of(block: Block) -> str:
 
 def populate(folder: Path, page: str) -> None:
     """Create the files that a page's code blocks depend on."""
-    for file in (ROOT / "scenarios").glob("*.py"):
-        _write(folder / "scenarios" / file.name, re.sub(*CUT, file.read_text(encoding="utf-8")))
+    for file in (ROOT / "scenarios").rglob("*.py"):
+        _write(folder / file.relative_to(ROOT), re.sub(*CUT, file.read_text(encoding="utf-8")))
     for name, text in BROUGHT.items():
         _write(folder / name, text)
     for block in blocks_of(page):
