@@ -208,10 +208,11 @@ class OrthDion(RuleOptimizerBase):
     its device. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all
     replicas must take or skip a step together.
 
-    >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
-    >>> optimizer = OrthDion(model, lr=0.02, rank=2, auxiliary={"lr": 0.003})
-    >>> [(group["role"], group["lr"]) for group in optimizer.param_groups]
-    [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
+    Examples:
+        >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
+        >>> optimizer = OrthDion(model, lr=0.02, rank=2, auxiliary={"lr": 0.003})
+        >>> [(group["role"], group["lr"]) for group in optimizer.param_groups]
+        [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
 
     Args:
         params: A module, whose layer types determine the roles (:func:`simdist.optim.roles.infer_roles`), or

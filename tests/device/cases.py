@@ -20,12 +20,10 @@ BASE = {
     "checkpoint": {"every": SAVED_STEP},
 }
 REPLICAS = {"mesh": {"replicas": 4}}
+_DECODER = {"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1}
 #: Two stages of a decoder, which every pipeline schedule supports.
 STAGES = {
-    "workload": {
-        **{"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "hidden": 8},
-        **{"context": 4, "batch": 1, "validation_batches": 1},
-    },
+    "workload": {**_DECODER, "validation_batches": 1},
     "mesh": {"replicas": 2, "stages": 2},
     "accumulate": 2,
 }
