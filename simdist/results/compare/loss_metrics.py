@@ -72,7 +72,8 @@ def choose_loss_kind(runs: Sequence[Run], points: int = 2) -> LossKind:
 
 def has_loss(run: Run, kind: LossKind) -> bool:
     """Return whether a run recorded this loss at any step. A launched script need not report one."""
-    return not np.isnan(run.steps["val_loss" if kind == "validation" else "train_loss"]).all()
+    column = "val_loss" if kind == "validation" else "train_loss"
+    return column in run.steps and not np.isnan(run.steps[column]).all()
 
 
 def lacks_loss(run: Run, kind: LossKind) -> bool:
