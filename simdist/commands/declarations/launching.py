@@ -15,7 +15,7 @@ app = typer.Typer()
 @app.command(
     # As with torchrun, everything after the script belongs to the script.
     context_settings={"allow_interspersed_args": False},
-    epilog=example("simdist launch --workers 8 --set network.bandwidth=100Mbit/s train.py --steps 10"),
+    epilog=example("simdist launch --workers 8 --set network.bandwidth=1Gbit/s train.py --lr 0.1"),
 )
 @handle_output
 def launch(
