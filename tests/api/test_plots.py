@@ -27,6 +27,7 @@ METHODS = {"plain": {}, "rounded": {"wire.grads": "int8"}}
 @pytest.fixture(autouse=True)
 def _closed() -> Iterator[None]:
     with pyplot.rc_context({"backend": "agg"}):
+        pyplot.close("all")  # other test files may have left figures open
         yield
         pyplot.close("all")
 
