@@ -357,7 +357,7 @@ CASES: tuple[Case, ...] = (
         why="the limit sees the mean square of the replicas' own buffers",
     ),
     Case("lion", Lion(lr=0.1), forms.nothing, scale_invariant=True),
-    Case("nadam", NAdam(lr=0.1), forms.nothing),
+    Case("nadam", NAdam(lr=0.1), forms.nothing, scale_invariant=True),
     Case("signum", Signum(lr=0.1), forms.nothing, scale_invariant=True),
     Case(
         "dion2",
