@@ -26,6 +26,7 @@ class RecordingGroup(dist.ProcessGroup):
     """A process group whose results come from the hub, and whose calls are recorded."""
 
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
+        # The stubs lack this two-argument constructor, which is the one for Python subclasses.
         super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
         self._context, self._communicator = context, Communicator(context, members)
         self._name, self._description, self._store = name, description, store

@@ -39,6 +39,7 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
         return nn.modules.batchnorm._BatchNorm.forward(layer, input)
     layer._check_input_dim(input)
     x = input.to(torch.promote_types(input.dtype, torch.float32))
+    # torch leaves Function.apply without types.
     mean, variance, count = _Statistics.apply(x.transpose(0, 1).flatten(1), layer.process_group)  # type: ignore[no-untyped-call]
     if layer.track_running_stats:
         layer.num_batches_tracked.add_(1)
@@ -56,5 +57,6 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
 
 def allow_sync_batch_norm() -> None:
     """Let ``nn.SyncBatchNorm``, and DDP around it, accept CPU tensors."""
+    # Both methods reject CPU tensors, and scripts use torch's classes directly, so they are replaced in place.
     nn.SyncBatchNorm.forward = _forward  # type: ignore[assignment]
     DistributedDataParallel._passing_sync_batchnorm_handle = lambda self, module: None  # type: ignore[method-assign]

@@ -95,7 +95,7 @@ class Sentinel(PipelineSchedule):
         if not job.stages and job.stage is None:
             return [f"mesh.stages: 1 leaves {self.name} no messages between stages to check"]
         if self.verify and self.warmup >= job.steps:
-            notes.append(f"schedule.warmup: {self.warmup} covers all {job.steps} steps, so no message is judged")
+            notes.append(f"schedule.warmup: {self.warmup} covers all {job.steps} steps, so no message is verified")
         if attackers and self.attack_start > job.steps:
             notes.append(f"schedule.attack.start: the attack begins at step {self.attack_start}, after the run ends")
         if self.verify and attackers and self.attack_start <= self.warmup:
