@@ -3,7 +3,7 @@
     mkdir release && git archive COMMIT | tar -x -C release
     PYTHONPATH=release python tests/compat/make_folders.py COMMIT
 
-The tests import ``COMMANDS`` to repeat them with the current code.
+The tests import ``COMMANDS`` to repeat them with the current code. Releases are named by commit, oldest first.
 """
 
 import importlib
@@ -15,6 +15,7 @@ import tempfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
+RELEASES = ("b096ffa", "2592e72", "57853e25")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -30,7 +31,43 @@ STUDY = {
     "tuning": {"methods": {"Orth-Dion": {"optimizer.lr": [0.01, 0.02]}}, "seeds": [100], "trials": 2},
     "seeds": [0],
 }
+#: Changes to SCENARIO, by schedule, that give a run of several synchronizations.
+SCHEDULES = {
+    "pipeline": {"mesh": {"replicas": 1, "stages": 2}, "accumulate": 2},
+    "streaming_diloco": {"schedule": {"every": 3, "fragments": 2, "delay": 1}},
+    "fedavg": {"schedule": {"every": 2, "clients": 4}, "mesh": {"replicas": 3}},
+    "gossip": {"mesh": {"replicas": 3}},
+}
+SCHEDULE_RUNS = {
+    name: {
+        "steps": 7,
+        "workload": {"name": "teacher", "rows": 12, "columns": 8, "matrices": 2, "noise": 0.1, "heterogeneity": 0.1},
+        "optimizer": {"name": "adamw", "lr": 0.02},
+        "mesh": {"replicas": 2},
+        "engine": {"name": "inline"},
+        **changes,
+        "schedule": {"name": name, **changes.get("schedule", {})},
+    }
+    for name, changes in SCHEDULES.items()
+}
+SCRIPT = """\
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 16))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(4):
+    loss = model(torch.full((2, 32), 0.1 + 0.1 * dist.get_rank())).square().mean()
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    print("loss", loss.item())
+"""
+MEASUREMENTS = ("iperf3_bidir.txt", "ping.txt", "nccl_1x4.txt")
 INPUTS = {
+    **{f"{name}.yaml": scenario for name, scenario in SCHEDULE_RUNS.items()},
     "tiny.yaml": SCENARIO,
     "tiny_study.yaml": STUDY,
     "events.yaml": {
@@ -52,17 +89,33 @@ COMMANDS = {
     # bf16 statistics, so that numerics revision 3 affects these trials
     "tuning": "tune tiny.yaml --quiet --out=tuning --set=wire.statistics=bf16 --over=optimizer.lr=0.01,0.02 "
     "--seeds=100 --trials=2",
+    **{name: f"run {name}.yaml --quiet --out={name}" for name in SCHEDULE_RUNS},
+    "launch": r"launch --workers=2 --out=launch --wire=all_reduce=bf16 --loss-pattern=loss\s(\S+) train.py",
+    "ranking": "plan model.yaml --sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms --tokens=1M --compare --out=ranking",
+    "link": "calibrate iperf3_bidir.txt ping.txt --out=link.yaml",
+    "cluster": "calibrate nccl_1x4.txt --out=cluster.yaml",
 }
-OMITTED = ("figures", "analysis", "report.html", "trace.json", "*.png", "*.svg", "*.pdf", *INPUTS)
+#: The first command that a release lacks; it lacks the later ones too.
+FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline"}
+OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf", "train.py")
 
 
 def write_inputs(folder):
     for name, data in INPUTS.items():
         (folder / name).write_text(json.dumps(data))
+    (folder / "train.py").write_text(SCRIPT)
+    for name in MEASUREMENTS:
+        shutil.copy(FIXTURES.parents[1] / "calibration" / "data" / name, folder)
 
 
-def anonymize(file):
+def anonymize(file, scratch):
     environment = json.loads(file.read_text())
+    scenario = file.with_name("scenario.yaml")
+    if scratch in (text := scenario.read_text()):  # a launch stores its working directory
+        from simdist.results.io.schemas import hash_scenario, read_yaml
+
+        scenario.write_text(text.replace(scratch, "."))
+        environment["scenario_sha256"] = hash_scenario(read_yaml(scenario))
     environment["host"] |= {"name": "host", "platform": "Linux"}
     environment["git_revision"] = None
     for node in environment.get("nodes", []):
@@ -71,15 +124,14 @@ def anonymize(file):
 
 
 def main(release):
-    first = release == "b096ffa"
-    cli = importlib.import_module("simdist.cli" if first else "simdist.commands.cli")
+    cli = importlib.import_module("simdist.cli" if release == RELEASES[0] else "simdist.commands.cli")
     target = FIXTURES / release / "folders"
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
         write_inputs(Path(scratch))
         for kind, command in COMMANDS.items():
-            if first and kind in ("study", "tuning"):
-                continue
+            if kind == FIRST_MISSING.get(release):
+                break
             sys.argv = ["simdist", *command.split()]
             try:
                 cli.main()
@@ -87,9 +139,9 @@ def main(release):
                 if end.code:
                     raise
         shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(scratch, target, ignore=shutil.ignore_patterns(*OMITTED))
+        shutil.copytree(scratch, target, ignore=shutil.ignore_patterns(*OMITTED, *INPUTS, *MEASUREMENTS))
     for file in target.rglob("environment.json"):
-        anonymize(file)
+        anonymize(file, scratch)
 
 
 if __name__ == "__main__":

@@ -3,8 +3,8 @@
     mkdir OLD && git archive COMMIT simdist | tar -x -C OLD
     PYTHONPATH=OLD:. python tests/compat/make_interrupted.py tests/compat/fixtures/COMMIT/interrupted [CASE ...]
 
-Without cases, this writes every one that the version supports. Except in the cases on text, gradients have no
-noise, so losses do not depend on how a version draws batches.
+Without cases, this writes every one that the version supports. In the cases for the oldest formats, gradients have no
+noise except on text, so that losses do not depend on how a version draws batches.
 """
 
 import importlib
@@ -20,6 +20,7 @@ import pandas as pd
 
 import simdist
 from simdist.errors import InputError
+from tests.compat.make_folders import SCHEDULE_RUNS
 
 INTERRUPT_AT = 3
 BASE = {
@@ -60,6 +61,17 @@ BART = LANGUAGE_MODEL | {
     "config": {"d_model": 4, "decoder_layers": 1, "decoder_attention_heads": 1, "decoder_ffn_dim": 4}
     | {"max_position_embeddings": 4, "dropout": 0.0},
 }
+#: Configurations that leave values to be derived, in folders whose names do not reveal the model type.
+FOLDER_MODEL = LANGUAGE_MODEL | {"tokenizer": "bytes"}
+MODELS = "./tests/compat/fixtures/models"
+#: Workloads from which 2592e72 and 57853e25 build different models.
+RESOLVED_DIFFERENTLY = {
+    "folder-width": FOLDER_MODEL | {"model": f"{MODELS}/first", "config": {"hidden_size": 4}},
+    "folder-seq2seq": FOLDER_MODEL | {"model": f"{MODELS}/second"},
+    # The shapes agree, but only 2592e72 derives sliding-window layers from the override.
+    "folder-window": FOLDER_MODEL
+    | {"model": f"{MODELS}/third", "config": {"use_sliding_window": True, "sliding_window": 2}},
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -82,10 +94,12 @@ CASES = {
     "corpus": {"workload": TEXT, "mesh": {"replicas": 1}},
     "gpt_neox": {"workload": GPT_NEOX, "optimizer": {"name": "muon", "lr": 0.1}, "mesh": {"replicas": 1}},
     "bart": {"workload": BART, "mesh": {"replicas": 1}},
+    **{name: {"workload": workload, "mesh": {"replicas": 1}} for name, workload in RESOLVED_DIFFERENTLY.items()},
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "gossip": {"schedule": {"name": "gossip"}},
     "async_server": {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}},
+    **{f"noisy-{name}": scenario for name, scenario in SCHEDULE_RUNS.items()},
 }
 
 
@@ -119,7 +133,7 @@ def write_case(folder, settings):
     summary = folder / "summary.json"
     summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
     for path in (*folder.rglob("*.json"), folder / "scenario.yaml"):
-        path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:"))
+        path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:").replace(f"{Path.cwd()}/", "./"))
     for name in ("trace.json", ".lock"):
         (folder / name).unlink(missing_ok=True)
 

@@ -14,6 +14,7 @@ from simdist.errors import InputError
 from simdist.results.io.checkpoints import FORMAT
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
+from tests.compat.make_folders import SCHEDULE_RUNS
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
@@ -29,6 +30,8 @@ CHECKPOINTED = [
     "2592e72/diloco",
     "2592e72/async_server",
     "2592e72/gossip",
+    "57853e25/orth_dion-fsdp",
+    *(f"57853e25/noisy-{name}" for name in SCHEDULE_RUNS),
 ]
 
 

@@ -11,16 +11,23 @@ import pytest
 import simdist
 from simdist.compat.folder_format import FORMAT_VERSION, infer_format
 from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
+from simdist.files.yaml_io import parse_yaml
 from simdist.results.compare.comparison import compare
 from simdist.results.reporting.headline import state_conclusion
-from tests.compat.make_folders import COMMANDS, FIXTURES, STUDY, write_inputs
+from tests.compat.make_folders import COMMANDS, FIXTURES, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {"b096ffa": 1, "2592e72": 2}
-FOLDERS = [(release, path.name) for release in REVISIONS for path in sorted((FIXTURES / release / "folders").iterdir())]
+REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3}
+FOLDERS = [
+    (release, path.name)
+    for release in REVISIONS
+    for path in sorted((FIXTURES / release / "folders").iterdir())
+    if any(path.glob("**/steps.parquet"))
+]
 each_release = pytest.mark.parametrize("release", REVISIONS)
 second_release = pytest.mark.parametrize("release", ["2592e72"])
+third_release = pytest.mark.parametrize("release", ["57853e25"])
 
 
 @pytest.fixture
@@ -52,7 +59,9 @@ def test_load_retime_and_report(cli, release, kind):
     for run in [loaded] if isinstance(loaded, simdist.Run) else loaded:
         stored = pandas.read_parquet(run.folder / "steps.parquet")
         assert run.steps[stored.columns].equals(stored)
-        assert run.scenario.optimizer.lr == run.record.saved["optimizer"]["lr"]
+        assert run.ledger[(ledger := pandas.read_parquet(run.folder / "ledger.parquet")).columns].equals(ledger)
+        if kind != "launch":
+            assert run.scenario.optimizer.lr == run.record.saved["optimizer"]["lr"]
         assert infer_format(run.record.environment) == infer_revision(run.record.environment) == REVISIONS[release]
         if kind != "events":  # an asynchronous run's losses depend on its network
             [slower] = run.retime(bandwidth="1Mbit/s")
@@ -98,7 +107,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
         cli(f"run {source} --quiet --out=new")
     with expect_warning(release):
         losses = simdist.run(source, progress=False).steps.train_loss
-    if release == "2592e72":  # no warning, so the losses must be the stored ones
+    if release != "b096ffa":  # no warning, so the losses must be the stored ones
         assert list(losses) == pytest.approx(list(simdist.load("run").steps.train_loss), rel=1e-5)
     assert cli("compare run new")["settings"] == {}
 
@@ -121,6 +130,33 @@ def test_repeat_and_extend_sweep(cli, release, source):
         assert len(simdist.load("sweep").methods) == 1
 
 
+@third_release
+@pytest.mark.parametrize("kind", [*SCHEDULE_RUNS, pytest.param("launch", marks=pytest.mark.slow)])
+def test_rerun_repeats_the_stored_results(cli, kind):
+    cli(f"run {kind} --out=new")
+    stored, new = simdist.load(kind), simdist.load("new")
+    assert new.summary["ledger_sha256"] == stored.summary["ledger_sha256"]
+    for column in ("train_loss", "simulated_seconds"):
+        assert list(new.steps[column]) == pytest.approx(list(stored.steps[column]), rel=1e-5)
+
+
+@third_release
+def test_ranked_plan_is_planned_again_with_the_stored_results(cli):
+    stored = json.loads(Path("ranking/plan.json").read_text())["methods"]
+    plans = cli("plan ranking")["plans"].values()
+    assert [plan["step_seconds"] for plan in plans] == pytest.approx([method["step_seconds"] for method in stored])
+
+
+@third_release
+@pytest.mark.parametrize("kind", ["link", "cluster"])
+def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
+    stored = parse_yaml(Path(f"{kind}.yaml").read_text(), kind)["network"]
+    cli(f"run tiny.yaml --quiet --network={kind}.yaml --out=new")
+    assert simdist.load("new").scenario.network == simdist.Scenario.from_dict(SCENARIO | {"network": stored}).network
+    cli(COMMANDS[kind])  # overwrites only files that it recognizes as its own
+    assert parse_yaml(Path(f"{kind}.yaml").read_text(), kind)["network"].keys() == stored.keys()
+
+
 @second_release
 def test_extend_tuning_with_corrected_numerics(cli):
     before = snapshot("tuning", "summary.json")
@@ -137,8 +173,14 @@ def rename_methods():
     Path("tiny_study.yaml").write_text(text)
 
 
-@second_release
-@pytest.mark.parametrize("labels", [["Orth-Dion", "Orth-Dion (momentum)"], ["Paper", "Code"]])
+@pytest.mark.parametrize(
+    ("release", "labels"),
+    [
+        ("2592e72", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("2592e72", ["Paper", "Code"]),
+        ("57853e25", ["Orth-Dion", "Orth-Dion (momentum)"]),
+    ],
+)
 def test_repeat_and_extend_study(cli, labels):
     if "Paper" in labels:
         rename_methods()

@@ -16,6 +16,7 @@ from simdist.schedules import AsyncServer, EveryStep, Job, LearningRate
 from simdist.timing.overlap import FSDP
 from simdist.workloads import Teacher, Unit
 from tests.compat.api_snapshot import describe, find_imports
+from tests.compat.make_folders import RELEASES
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTED = set(re.findall(r"^::: ([\w.]+)\.(\w+)$", (ROOT / "docs/api.md").read_text("utf-8"), re.MULTILINE))
@@ -44,7 +45,7 @@ def test_signature_comparison():
 
 
 @pytest.mark.filterwarnings("ignore:simdist.:DeprecationWarning", "ignore:simdist.:FutureWarning")
-@pytest.mark.parametrize("release", ["b096ffa", "2592e72"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_released_api(release):
     broken = []
     for key, old in json.loads((ROOT / "tests/compat/fixtures" / release / "api.json").read_text()).items():
