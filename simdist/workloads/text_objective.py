@@ -64,7 +64,9 @@ class TextObjective:
 
     def _probe(self, model: Any, name: str, length: int) -> None:
         """Find out whether the model shifts its labels, and check that it cannot see future tokens."""
-        tokens = torch.ones(1, length, dtype=torch.int64)
+        # mBART starts its decoder with the last label that is not padding, so there must be one.
+        token = 2 if self._has_encoder and getattr(model.config, "pad_token_id", None) == 1 else 1
+        tokens = torch.full((1, length), token, dtype=torch.int64)
         other_first, other_last = tokens.clone(), tokens.clone()
         other_first[0, 0] = other_last[0, -1] = 2
 
