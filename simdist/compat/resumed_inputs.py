@@ -28,11 +28,11 @@ def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]
     A checkpoint's state is valid only under the settings that wrote it, such as which side of a matrix Dion's low-rank
     basis is on.
     """
-    original = read_original_scenario(run)
+    original, pinned = read_original_scenario(run), find_model_overrides(run, wanted)
     if original is None:
-        return find_model_overrides(run, wanted)
+        return pinned
     aligned, now = flatten_config(align_scenario(original, wanted, defaults=True)), flatten_config(wanted)
-    return {
+    return pinned | {
         key: value
         for key, value in flatten_config(upgrade_stored_scenario(original)).items()
         if key.partition(".")[0] in _TRAINING_SECTIONS and key in now and value != now[key] == aligned.get(key)

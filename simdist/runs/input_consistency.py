@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from simdist.errors import InputError
 from simdist.ray.runtime_env import PACKAGE, PortableConfig, format_node_name
@@ -22,6 +23,7 @@ from simdist.registry import hash_loaded_files
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import Scenario
+from simdist.scenario.stored_models import attach_config, get_attached_config
 from simdist.workloads.workload import Task
 
 
@@ -34,6 +36,7 @@ class DriverInputs:
         code: hashes of simdist and of the user code that the scenario references, by name.
         imported: hashes of the other user modules that the driver imported, by path.
         files: hashes of the timing inputs (graphs, traces and profiles) and of the schedule's, by path.
+        model: the configuration of the model, if it comes from a stored run.
     """
 
     config: PortableConfig
@@ -41,20 +44,21 @@ class DriverInputs:
     code: Mapping[str, str]
     imported: Mapping[str, str]
     files: Mapping[str, str]
+    model: Mapping[str, Any] | None = None
 
     @classmethod
     def from_scenario(cls, scenario: Scenario, data: str | None) -> DriverInputs:
         """Serialize ``scenario`` and hash its inputs. Call this in the driver."""
         plain = scenario.to_dict()
-        luggage = PortableConfig.pack(plain)
-        imported = {path: _hash_imported(path) for path in _user_module_files() - luggage.files}
+        config = PortableConfig.pack(plain)
+        imported = {path: _hash_imported(path) for path in _user_module_files() - config.files}
         named = map(Path, PortableConfig.pack({key: plain[key] for key in (*TIMING_SECTIONS, "schedule")}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
-        return cls(luggage, data, _hash_code(scenario), imported, files)
+        return cls(config, data, _hash_code(scenario), imported, files, get_attached_config(scenario))
 
     def load_scenario(self) -> Scenario:
         """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
-        return Scenario.from_dict(self.config.unpack())
+        return attach_config(Scenario.from_dict(self.config.unpack()), self.model)
 
     def check(self, scenario: Scenario, task: Task | None) -> None:
         """Raise InputError if this node's data or code differs from the driver's."""

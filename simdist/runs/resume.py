@@ -24,6 +24,7 @@ from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.loading import load_scenario, override
+from simdist.scenario.stored_models import describe_model, restore_model
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
@@ -112,8 +113,7 @@ def resume_locked(
             )
     if ray_address is not None and scenario.engine.name != "ray":
         raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
-    if former := find_former_defaults(folder, scenario.to_dict()):
-        scenario = override(scenario, former)
+    scenario = restore_model(override(scenario, find_former_defaults(folder, scenario.to_dict())), folder)
     environment = read_json(folder / "environment.json", Environment)
     scenario = keep_shard_count(scenario, environment)
     job, pricer = prepare_run(scenario)
@@ -130,7 +130,7 @@ def resume_locked(
     environment = update_partition_record(scenario, task, environment)
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
-    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes)}
+    environment = {**environment, "seed": scenario.seed, "notes": list(job.notes), **describe_model(scenario)}
     outdated = (
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )

@@ -29,6 +29,7 @@ from simdist.runs.lockstep.driver import run_lockstep
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
 from simdist.runs.session import PublishFn, Session
+from simdist.scenario.stored_models import describe_model
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import AsyncLogger
 from simdist.tracking.tracker import build_run_metadata
@@ -140,6 +141,7 @@ def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
         "arithmetic": get_fingerprint(),
         "notes": list(job.notes),
         **describe_partition(scenario, job.task),
+        **describe_model(scenario),
     }
 
 

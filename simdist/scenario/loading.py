@@ -22,6 +22,7 @@ from simdist.registry import load_file
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import override, parse_over, parse_set
 from simdist.scenario.scenario import Scenario, Sweep
+from simdist.scenario.stored_models import restore_model
 from simdist.scenario.validation_errors import format_validation_error, prefix_location, validate_settings
 from simdist.url_redaction import restore_data
 
@@ -119,7 +120,10 @@ def _read(path: str, prefer: str) -> Scenario | Sweep:
             f"arguments or settings, use `{format_command('run', Path(path))} --set KEY=VALUE` once for each; to "
             "change only the network or device, use `simdist retime`"
         )
-    return validate_settings(Sweep, data, str(file)) if "base" in data else validate_settings(Scenario, data, str(file))
+    if "base" in data:
+        return validate_settings(Sweep, data, str(file))
+    scenario = validate_settings(Scenario, data, str(file))
+    return restore_model(scenario, file.parent) if file.name == "scenario.yaml" else scenario
 
 
 def _resolve_file(path: str) -> Path:

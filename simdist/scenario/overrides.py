@@ -25,6 +25,7 @@ from simdist.named_config import to_plain_data
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.registry import to_absolute_import_path
 from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
+from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions
 from simdist.scenario.validation_errors import validate_settings
 
@@ -134,7 +135,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
                 }
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
-    return validate_settings(type(scenario), data)
+    return keep_attached_config(scenario, validate_settings(type(scenario), data))
 
 
 def _has_own_links(topology: Any) -> bool:

@@ -21,7 +21,7 @@ from torch import nn
 
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.settings import resolve_absolute_path
-from simdist.workloads import config_overrides
+from simdist.workloads import config_overrides, config_snapshots
 
 #: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
 _CHUNK_CHARS = 1 << 20
@@ -55,7 +55,7 @@ def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_byte
             invalid.
     """
     library = _import_transformers()
-    saved = {} if is_architecture(name) else _read_saved_config(name, revision)
+    saved = {} if is_architecture(name) else read_saved_config(name, revision)
     kind = name if is_architecture(name) else saved.get("model_type")
     if not isinstance(kind, str):
         raise InputError(
@@ -90,11 +90,38 @@ def load_config(name: str, revision: str, changes: Mapping[str, Any], *, on_byte
         raise InputError(
             f"workload.config: got {changes}, which is invalid for {name!r}: {_one_line(error)}"
         ) from error
+    return _check_trainable(name, config)
+
+
+def load_stored_config(name: str, snapshot: Mapping[str, Any]) -> Any:
+    """Return the configuration of a run's ``snapshot`` (:mod:`simdist.workloads.config_snapshots`).
+
+    Raises:
+        InputError: If the installed transformers cannot read it, or as :func:`load_config` does.
+    """
+    library = _import_transformers()
+    try:
+        config = config_snapshots.restore_snapshot(get_config_class(snapshot["model_type"]), snapshot)
+    except Exception as error:  # configuration validators may raise anything
+        raise InputError(
+            f"workload.model: got {name!r}, whose configuration in the run's environment.json is invalid for "
+            f"transformers {library.__version__}: {_one_line(error)}; expected the version that the run used"
+        ) from error
+    return _check_trainable(name, config)
+
+
+def get_config_class(model_type: str) -> Any:
+    """Return the configuration class of a model type. Raise KeyError if transformers has none."""
+    return _import_transformers().CONFIG_MAPPING[model_type]
+
+
+def _check_trainable(name: str, config: Any) -> Any:
+    """Return ``config`` if its model generates text and runs only code that comes with transformers."""
     if _select_auto_class(config) is None:
         raise InputError(
-            f"workload.model: got {name!r} of model type {kind!r}, which does not generate text from text; expected a "
-            "causal, encoder-decoder or multimodal language model, such as gpt2, t5 or llava (use workload.name: "
-            "module for other models)"
+            f"workload.model: got {name!r} of model type {config.model_type!r}, which does not generate text from "
+            "text; expected a causal, encoder-decoder or multimodal language model, such as gpt2, t5 or llava (use "
+            "workload.name: module for other models)"
         )
     for part in config_overrides.iter_configs(config):
         for key in config_overrides.KERNEL_KEYS:
@@ -112,7 +139,7 @@ def get_max_positions(config: Any) -> int | None:
     return limit if isinstance(limit, int) and limit > 0 else None
 
 
-def _read_saved_config(name: str, revision: str) -> dict[str, Any]:
+def read_saved_config(name: str, revision: str) -> dict[str, Any]:
     """Return the contents of a model's configuration file, which are empty if a folder has none."""
     saved = _read_config_files(_import_transformers().PreTrainedConfig.get_config_dict, name, revision)[0]
     return saved if isinstance(saved, dict) else {}
@@ -126,7 +153,7 @@ def _read_config_files(loading: Callable[..., Any], name: str, revision: str) ->
 
 
 def _configure_architecture(name: str, changes: dict[str, Any], on_bytes: bool) -> Any:
-    config_class = _import_transformers().CONFIG_MAPPING[name]
+    config_class = get_config_class(name)
     try:
         default = config_class()
     except Exception:  # a generic composite such as encoder-decoder has no defaults, and may raise anything

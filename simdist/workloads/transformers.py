@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Sequence
+import dataclasses
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -11,7 +13,7 @@ from typing import Annotated, Any, ClassVar
 
 import torch
 import torch.nn.functional as F
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 from torch import Tensor, nn
 from typing_extensions import Self
 
@@ -19,6 +21,7 @@ from simdist.errors import InputError
 from simdist.program.meta_shape_cache import MetaShapeMode
 from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
+from simdist.workloads.config_snapshots import list_differences, take_snapshot
 from simdist.workloads.data.corpus import (
     Corpus,
     SplitMode,
@@ -42,6 +45,13 @@ BYTES = "bytes"
 #: The latest task built on the meta device, by everything that determines it. Tracing a large model takes seconds, and
 #: consecutive plans usually differ only in the training method.
 _traced: dict[tuple[object, ...], ModuleTask] = {}
+
+
+@dataclasses.dataclass(frozen=True)
+class _StoredConfig:
+    """A snapshot that does not count in comparisons, so that a run's scenario equals the one that started it."""
+
+    snapshot: Mapping[str, Any] | None = dataclasses.field(default=None, compare=False)
 
 
 @workloads.register("transformers")
@@ -113,6 +123,7 @@ class Transformers(Workload):
     validation_batches: PositiveInt = 4
     repeat: bool = False
     partition: PartitionSetting = None
+    _stored: _StoredConfig = PrivateAttr(_StoredConfig())
 
     @model_validator(mode="after")
     def _check_names(self) -> Self:
@@ -165,6 +176,10 @@ class Transformers(Workload):
         )
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:
+        if self.stored_config is not None:
+            with suppress(InputError):  # the model's folder may be gone
+                if differences := list(list_differences(self.stored_config, take_snapshot(self._resolve_config()))):
+                    yield f"{self.model!r} keeps the configuration of the stored run: {', '.join(differences)}"
         trained, saved_as = type(module).__name__, config.architectures or ()
         if saved_as and trained not in saved_as:
             yield (
@@ -195,11 +210,37 @@ class Transformers(Workload):
             return self.tokenizer
         return BYTES if hugging_face.is_architecture(self.model) else self.model
 
+    @property
+    def model_settings(self) -> dict[str, Any]:
+        """The settings that determine the model's configuration, as JSON data."""
+        overrides = json.loads(json.dumps(self.config, default=str))
+        on_bytes = self._tokenizer_name == BYTES
+        return {"model": self.model, "revision": self.revision, "config": overrides, "on_bytes": on_bytes}
+
+    @property
+    def stored_config(self) -> Mapping[str, Any] | None:
+        """The snapshot of a stored run's configuration, which replaces the one that the settings give today."""
+        return self._stored.snapshot
+
+    def with_stored_config(self, snapshot: Mapping[str, Any]) -> Self:
+        """Return a copy that has the given :attr:`stored_config`."""
+        workload = self.model_copy()
+        workload._stored = _StoredConfig(snapshot)
+        return workload
+
+    def _resolve_config(self) -> Any:
+        return hugging_face.load_config(self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES)
+
+    def _restore_config(self, snapshot: Mapping[str, Any]) -> Any:
+        # An unchanged configuration is used as it is, since JSON loses types such as tuples.
+        with suppress(InputError):
+            if take_snapshot(config := self._resolve_config()) == snapshot:
+                return config
+        return hugging_face.load_stored_config(self.model, snapshot)
+
     def load_config(self) -> Any:
-        """Return the model's configuration with the overrides applied."""
-        config = hugging_face.load_config(
-            self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES
-        )
+        """Return the model's configuration with the overrides applied, or that of the stored run."""
+        config = self._resolve_config() if self.stored_config is None else self._restore_config(self.stored_config)
         max_positions = hugging_face.get_max_positions(config)
         if max_positions is not None and self.context > max_positions:
             raise InputError(

@@ -14,6 +14,8 @@ from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.program.objective import RngKey
 from simdist.workloads import ModuleWorkload, Transformers
+from simdist.workloads.config_snapshots import take_snapshot
+from simdist.workloads.hugging_face import load_stored_config
 from simdist.workloads.rng import seed_global_rngs
 from tests.workloads.architectures import ARCHITECTURES, LLAMA, TEXT
 
@@ -155,3 +157,27 @@ def test_a_bfloat16_run_has_the_loss_of_the_model_loaded_in_bfloat16(workload, t
     assert model.dtype == torch.bfloat16
     torch.testing.assert_close(dict(task.module.named_buffers()), dict(model.named_buffers()), rtol=0, atol=0)
     assert own_loss(model, task.validation[0][1]).item() == pytest.approx(run.summary["final_val_loss"], rel=1e-6)
+
+
+@pytest.mark.parametrize("name", ARCHITECTURES)
+def test_stored_configuration_equals_the_original(name, workload, tmp_path):
+    create(name).config.save_pretrained(tmp_path / "saved")
+    overrides = ARCHITECTURES[name].overrides | {"attn_implementation": "eager"}
+    original = workload(tmp_path / "saved", config=overrides, tokenizer="bytes").load_config()
+    snapshot = json.loads(json.dumps(take_snapshot(original), allow_nan=False))
+    restored = load_stored_config(name, snapshot)
+    assert type(restored) is type(original)
+    assert take_snapshot(restored) == snapshot
+    assert restored._attn_implementation == "eager"
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "value"), [("qwen2", "sliding_window", 2), ("mamba2", "time_step_limit", [0.0, float("inf")])]
+)
+def test_stored_configuration_keeps_values_that_a_plain_reload_loses(name, key, value):
+    import transformers
+
+    config = transformers.AutoConfig.for_model(name)
+    setattr(config, key, value)
+    snapshot = json.loads(json.dumps(take_snapshot(config), allow_nan=False))
+    assert getattr(load_stored_config(name, snapshot), key) == value

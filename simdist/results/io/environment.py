@@ -8,6 +8,7 @@
 ``scenario_sha256``    hash of the content of ``scenario.yaml``; a run with an edited scenario cannot be retimed
 ``data_sha256``        hash of the training data
 ``data_partition``     who holds what (:class:`simdist.results.io.schemas.DataPartition`); absent without a partition
+``model``              a ``transformers`` model's ``settings`` and resolved ``config``, from which the run rebuilds it
 ``own_code``           sha256 for each user class or function (``FILE.py:Name``) that the scenario names
 ``arithmetic``         numerics fingerprint (:mod:`simdist.machine.numerics_fingerprint`); absent for ``simdist plan``
 ``notes``              warnings issued before the first step, such as omissions and unused settings

@@ -1,0 +1,81 @@
+"""The resolved configuration of a ``transformers`` model, kept under ``model`` in a run's ``environment.json``.
+
+A scenario only names its model. The files behind that name, the defaults of transformers and the way in which simdist
+applies overrides can all change, so a scenario that is loaded from a run folder carries the stored configuration. It
+is not a setting: ``scenario.yaml`` and comparisons omit it, and a change of the model's settings drops it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from simdist.compat.transformers_runs import rebuild_former_config
+from simdist.errors import InputError
+from simdist.workloads.config_snapshots import take_snapshot
+from simdist.workloads.transformers import Transformers
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+S = TypeVar("S", bound="BaseModel")
+
+
+def describe_model(scenario: BaseModel) -> dict[str, Any]:
+    """Return the entries of ``environment.json`` from which :func:`restore_model` rebuilds the scenario's model."""
+    if (workload := _get_workload(scenario)) is None:
+        return {}
+    return {"model": {"settings": workload.model_settings, "config": take_snapshot(workload.load_config())}}
+
+
+def restore_model(scenario: S, run: Path) -> S:
+    """Return ``scenario`` with the configuration that ``run`` trained, unless it asks for another model.
+
+    Raises:
+        InputError: if the stored configuration is damaged.
+    """
+    file = run / "environment.json"
+    if (workload := _get_workload(scenario)) is None or not file.is_file():
+        return scenario
+    try:
+        stored = json.loads(file.read_bytes()).get("model")
+        if stored is not None:
+            same = _is_same_model(stored["settings"], workload.model_settings)
+            return attach_config(scenario, dict(stored["config"])) if same else scenario
+    except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
+        raise InputError(f"{file} is damaged ({error!r}); expected the file that the run wrote") from error
+    return attach_config(scenario, rebuild_former_config(run, workload))
+
+
+def get_attached_config(scenario: BaseModel) -> Mapping[str, Any] | None:
+    """Return the stored configuration that a scenario carries, if any."""
+    return None if (workload := _get_workload(scenario)) is None else workload.stored_config
+
+
+def attach_config(scenario: S, config: Mapping[str, Any] | None) -> S:
+    """Return a scenario that builds its model from the stored ``config``, or ``scenario`` itself if that is None."""
+    if config is None or (workload := _get_workload(scenario)) is None:
+        return scenario
+    return scenario.model_copy(update={"workload": workload.with_stored_config(config)})
+
+
+def keep_attached_config(original: BaseModel, changed: S) -> S:
+    """Return ``changed`` with the stored configuration of ``original``, if both ask for the same model."""
+    before, after = _get_workload(original), _get_workload(changed)
+    if before is None or after is None or before.model_settings != after.model_settings:
+        return changed
+    return attach_config(changed, before.stored_config)
+
+
+def _get_workload(scenario: BaseModel) -> Transformers | None:
+    workload = getattr(scenario, "workload", None)  # the settings of a launch have none
+    return workload if isinstance(workload, Transformers) else None
+
+
+def _is_same_model(stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    """Compare model settings. A model's folder may have moved, as it does when a sweep returns from a cluster."""
+    was, now = Path(stored["model"]), Path(current["model"])
+    moved = was.is_absolute() and now.is_absolute() and was.name == now.name and not was.exists()
+    return (was == now or moved) and all(stored[key] == value for key, value in current.items() if key != "model")
