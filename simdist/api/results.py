@@ -24,6 +24,7 @@ from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_ru
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import KINDS, Scenario
+from simdist.scenario.stored_models import restore_model
 from simdist.units import format_size, format_time, parse_rate, parse_time
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ class Run:
                 "run.settings, and simdist.run(run.folder) repeats it"
             )
         with block_bundled_imports(self._training_folder, trusted=self._trusted):
-            return Scenario.from_dict(self.record.saved)
+            return restore_model(Scenario.from_dict(self.record.saved), self._training_folder)
 
     @property
     def parameters(self) -> Mapping[str, Tensor]:
@@ -113,11 +114,9 @@ class Run:
                 "expected the script to save them"
             )
         if self._parameters is None:
-            from simdist.runs.final_model import load_saved_model
-            from simdist.runs.final_parameters import load_final_parameters
+            from simdist.runs.final_parameters import load_state_dict
 
-            folder = self._training_folder
-            self._parameters = load_saved_model(folder) or load_final_parameters(folder, self.scenario)
+            self._parameters = load_state_dict(self._training_folder, self.settings, lambda: self.scenario)
         return self._parameters
 
     @property

@@ -84,16 +84,16 @@ def run(
         resolved = override(base, changes)
         from simdist.runs import runner
 
-        final_parameters: dict[str, Tensor] = {}
+        models: list[dict[str, Tensor]] = []
         with Progress(resolved.name, resolved.steps, progress) as bar:
             folder = runner.run(
                 resolved,
                 to_output_folder(out),
                 bar,
                 ray_address=ray_address,
-                hooks=RunCallbacks(on_step, final_parameters.update, track),
+                hooks=RunCallbacks(on_step, models.append, track),
             )
-    return Run(read_run(folder), final_parameters or None, asked=True)
+    return Run(read_run(folder), next(iter(models), None), asked=True)
 
 
 def _repeat_launch(
@@ -142,15 +142,13 @@ def resume(
     with api_call_context("resume", folder, changes, trust):
         from simdist.runs.resume import resume as resume_run
 
-        final_parameters: dict[str, Tensor] = {}
+        models: list[dict[str, Tensor]] = []
         total_steps = steps or read_yaml(folder / "scenario.yaml").get("steps", 1)
         with Progress(folder.name, total_steps, progress) as bar:
-            resumed = resume_run(
-                folder, changes, bar, ray_address, hooks=RunCallbacks(on_step, final_parameters.update, track)
-            )
+            resumed = resume_run(folder, changes, bar, ray_address, hooks=RunCallbacks(on_step, models.append, track))
     if isinstance(run, Run) and not resumed:
         return run
-    return Run(read_run(folder), final_parameters or None, asked=True)
+    return Run(read_run(folder), next(iter(models), None), asked=True)
 
 
 def sweep(

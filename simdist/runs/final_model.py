@@ -11,6 +11,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from simdist.compat.parameter_names import add_stored_names
 from simdist.errors import InputError, RunError
 from simdist.results.io.atomic import atomic_file_set
 from simdist.results.io.model_files import MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
@@ -55,7 +56,7 @@ def export_final_model(session: Session, values: dict[str, Tensor]) -> tuple[dic
         session.extra["saved_model"] = MODEL_FOLDER
     elif (folder / WEIGHTS_PATH).exists():
         session.log(f"warning: {WEIGHTS_PATH} is from an earlier step; checkpoint.save_model=true would replace it")
-    return {name: x for name, x in values.items() if name not in buffers}, state
+    return {name: x for name, x in values.items() if name not in buffers}, add_stored_names(state, own)
 
 
 def _split_models(values: dict[str, Tensor], names: set[str]) -> tuple[dict[str, Tensor], dict[str, dict[str, Tensor]]]:

@@ -1,25 +1,60 @@
-"""Loading a finished run's final model from its checkpoint."""
+"""Loading a finished run's final model from ``RUN/model`` or its checkpoint."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from simdist.compat.checkpoint_states import upgrade_states
+from simdist.compat.parameter_names import AliasedStateDict, add_stored_names
 from simdist.compat.transformers_runs import find_model_overrides
 from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.final_model import to_state_dict
+from simdist.runs.final_model import load_saved_model, to_state_dict
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.overrides import override
+from simdist.scenario.stored_models import restore_model
+from simdist.workloads.module_adapter.module_task import ModuleTask
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from simdist.scenario import Scenario
+
+
+def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Callable[[], Scenario]) -> dict[str, Any]:
+    """Return the state dict of the final model of the run in ``folder``.
+
+    Args:
+        settings: the run's scenario as plain data.
+        get_scenario: returns the run's scenario. Called only if the model must be built, since it imports user code.
+
+    Raises:
+        InputError: if the run saved neither its model nor a checkpoint of its last step.
+    """
+    if not (state := load_saved_model(folder)):
+        return load_final_parameters(folder, get_scenario())
+    patterns = settings["workload"].get("split")
+    if not isinstance(patterns, Mapping) or not patterns:
+        return state
+
+    @cache
+    def split_weights() -> dict[str, Tensor]:
+        task = build_task(override(get_scenario(), {"engine.name": "inline", "engine.device": "cpu"}))
+        return task.split_weights(state) if isinstance(task, ModuleTask) else {}
+
+    def find_matrix(name: str) -> Tensor | None:
+        weight, _, index = name.rpartition(".")
+        is_split = index.isdecimal() and weight in state and any(fnmatchcase(weight, one) for one in patterns)
+        return split_weights().get(name) if is_split else None
+
+    return AliasedStateDict(state, find_matrix)
 
 
 def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
@@ -45,7 +80,7 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
             f"got {str(folder)!r}, which has no saved parameters for its last step {steps}; expected "
             f"checkpoint.save_model=true, or {remedy}. The parameters are still available in the process that ran it"
         )
-    scenario = override(scenario, find_model_overrides(folder, scenario.to_dict()))
+    scenario = restore_model(override(scenario, find_model_overrides(folder, scenario.to_dict())), folder)
     if not scenario.engine.stacked:  # states are saved per worker, so the inline engine can load them
         scenario = override(scenario, {"engine.name": "inline"})
     if not torch.cuda.is_available():  # a GPU run's checkpoint also loads on the CPU
@@ -54,4 +89,5 @@ def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]
     with build_engine(scenario, job) as engine:
         parts, _ = upgrade_states(checkpoint, engine, job)
         engine.restore(parts, checkpoint.step)
-        return to_state_dict(job.task, engine.parameters())
+        stored = engine.parameters()
+        return add_stored_names(to_state_dict(job.task, stored), stored)
