@@ -8,7 +8,6 @@ import math
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,12 +18,11 @@ from simdist.communication.ledger import Ledger
 from simdist.compat.folder_format import FORMAT_VERSION
 from simdist.compat.numerics import NUMERICS_REVISION, record_revision
 from simdist.errors import InputError, RunError
-from simdist.files.yaml_io import parse_yaml
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
 from simdist.results.io.atomic import atomic_file, atomic_file_set
 from simdist.results.io.environment import describe_machine, record_nodes
-from simdist.results.io.schemas import MeshChange, hash_scenario
+from simdist.results.io.schemas import MeshChange, hash_scenario, parse_stored_yaml
 from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
 from simdist.url_redaction import redact_data
 
@@ -127,7 +125,7 @@ class Recorder:
             )
         if self._extending:
             (self.folder / "summary.json").unlink(missing_ok=True)
-        environment, revised = record_revision(environment, _parse_scenario(self._scenario), after_step)
+        environment, revised = record_revision(environment, parse_stored_yaml(self._scenario), after_step)
         self._environment = environment | {"format_version": FORMAT_VERSION}
         self._write_metadata()
         return revised + warnings
@@ -175,7 +173,7 @@ class Recorder:
         """Write ``scenario.yaml``, then ``environment.json`` with the scenario's hash so that edits can be detected."""
         with atomic_file(self.folder / "scenario.yaml") as draft:
             draft.write_text(self._scenario, encoding="utf-8")
-        self._environment["scenario_sha256"] = hash_scenario(_parse_scenario(self._scenario))
+        self._environment["scenario_sha256"] = hash_scenario(parse_stored_yaml(self._scenario))
         write_json(self.folder / "environment.json", self._environment)
 
     @property
@@ -228,12 +226,6 @@ class Recorder:
                 trace.write(draft / "trace.json")
             write_json(draft / "summary.json", summary)
         live_status.delete_progress(self.folder)
-
-
-@lru_cache(maxsize=1)
-def _parse_scenario(scenario_yaml: str) -> Any:
-    """Parse a scenario; cached because each run writes its metadata twice."""
-    return parse_yaml(scenario_yaml, "the scenario")
 
 
 def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:

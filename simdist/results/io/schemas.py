@@ -204,15 +204,18 @@ def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, 
     """
     text = _read_text(path)
     try:
-        data = copy.deepcopy(_parse_yaml(text))
+        data = copy.deepcopy(parse_stored_yaml(text))
     except (ValueError, RecursionError) as error:
         raise damaged_file_error(path, error) from error
     return _validate(path, data, model)
 
 
 @lru_cache(maxsize=64)
-def _parse_yaml(text: str) -> Any:
-    """Parse YAML; cached because parsing dominates loading and a sweep's runs share their network files."""
+def parse_stored_yaml(text: str) -> Any:
+    """Parse YAML into data that the caller must not modify.
+
+    Cached because parsing dominates loading, a run reads what it wrote, and a sweep's runs share their network files.
+    """
     return parse_yaml(text, "its text")
 
 
