@@ -23,10 +23,12 @@ import typer.main  # noqa: E402
 from hypothesis import settings  # noqa: E402
 
 from simdist.ray.embedded import stop_embedded, stop_instance  # noqa: E402
+from tests.files.offline_stores import register_offline_stores  # noqa: E402
 from tests.sampling import find_redundant_cases, mark_unsampled_as_slow  # noqa: E402
 from tests.warm_python import WarmPython  # noqa: E402
 
 torch.set_num_threads(1)
+register_offline_stores()
 
 # a shared machine may stall for seconds, which says nothing about the code
 settings.register_profile("simdist", deadline=None, derandomize=bool(os.environ.get("CI")))
@@ -38,7 +40,7 @@ _ENVIRONMENT = dict(os.environ)
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that select all cases and overwrite the recorded runs in tests/history."""
-    parser.addoption("--all-cases", action="store_true", help="also run the cases that `cover` markers leave out")
+    parser.addoption("--all-cases", action="store_true", help="run whole parameter grids and the exhaustive cases")
     parser.addoption("--rewrite-history", action="store_true", help="overwrite the recorded runs in tests/history")
 
 
