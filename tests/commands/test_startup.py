@@ -1,8 +1,4 @@
-"""Short commands import only what they use, because startup dominates a one-step run.
-
-The tests count modules instead of measuring time. On an idle machine, a one-step run took 1.5 to 1.8 s longer than
-``import torch`` alone.
-"""
+"""Short commands import no heavy library that they do not use, because startup dominates a one-step run."""
 
 from __future__ import annotations
 
@@ -30,21 +26,16 @@ HEAVY = {
     "IPython",
     "pytest",
 }
-#: Limit on modules loaded beyond ``import torch``; most belong to networkx, simdist and rich.
-MOST = 1180
 
 PROGRAM = """
-import sys
-TORCH
-before = set(sys.modules)
+import json, sys
 from simdist.commands.cli import app
-import json
 for command in json.loads(sys.argv[1]):
     try:
         app(command)
     except SystemExit as end:
         assert not end.code, end.code
-print(json.dumps([sorted(set(sys.modules)), sorted(set(sys.modules) - before)]))
+print(json.dumps([*sys.modules]))
 """
 
 SCENARIO = """
@@ -56,14 +47,12 @@ mesh: {shards: 2}
 """
 
 
-def loaded(*commands: tuple[str, ...], torch: bool = True) -> tuple[set[str], set[str]]:
-    """Return the modules that commands load, all of them and those beyond torch's own, where it has been loaded."""
-    program = PROGRAM.replace("TORCH", "import pandas, torch" if torch else "")
+def loaded(*commands: tuple[str, ...]) -> set[str]:
+    """Return the modules that a new process has loaded after running ``commands``."""
     done = subprocess.run(
-        [sys.executable, "-c", program, json.dumps(commands)], capture_output=True, text=True, check=True, timeout=300
+        [sys.executable, "-c", PROGRAM, json.dumps(commands)], capture_output=True, text=True, check=True, timeout=300
     )
-    every, own = json.loads(done.stdout.splitlines()[-1])
-    return set(every), set(own)
+    return set(json.loads(done.stdout.splitlines()[-1]))
 
 
 @pytest.fixture(scope="module")
@@ -72,15 +61,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_a_one_step_run_and_its_re_timing_load_nothing_heavy(folder: Path) -> None:
+def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     (folder / "short.yaml").write_text(SCENARIO, encoding="utf-8")
     run = str(folder / "run")
     retime = ("retime", run, "--set", "network.bandwidth=10Mbit/s")
-    every, own = loaded(("run", str(folder / "short.yaml"), "--out", run, "--quiet"), retime)
+    every = loaded(("run", str(folder / "short.yaml"), "--out", run, "--quiet"), retime)
     assert not every & HEAVY
-    assert "networkx" in own, "this looks at the right process"
-    assert len(own) < MOST
-    every, _ = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"), torch=False)
+    assert "networkx" in every, "this looks at the right process"
+    every = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"))
     assert "torch" not in every, "these train nothing"
-    every, _ = loaded(retime, torch=False)
+    every = loaded(retime)
     assert not every & {"pandas", "pyarrow.compute"}

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from simdist.commands.check_command import check_scenario
 from simdist.errors import InputError
@@ -37,12 +38,12 @@ def module(model: str, **changes: Any) -> dict[str, Any]:
     return {**MODULE, "model": f"{USER}:{model}", **changes}
 
 
-def test_an_ordinary_run_has_nothing_to_say() -> None:
+def test_ordinary_run_has_no_notes() -> None:
     assert notes() == []
     assert notes(workload=MODULE, optimizer={"name": "muon", "lr": 0.02, "mu": 0.9, "weight_decay": 0.1}) == []
 
 
-def test_a_rule_that_acts_on_nothing_says_so_in_one_line() -> None:
+def test_optimizer_without_matrices_gets_a_note() -> None:
     (line,) = notes(workload=module("make_wide_only"), optimizer={"name": "muon", "lr": 0.02})
     assert re.fullmatch(r"muon: .*matrix \(1 head, 1 vector\).* 2 .*auxiliary adamw", line)
 
@@ -80,13 +81,13 @@ def test_ineffective_settings_get_a_note(changes, pattern):
         ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32'.*no effect"),
     ],
 )
-def test_what_would_change_nothing_is_refused(changes: dict[str, Any], message: str) -> None:
+def test_ineffective_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(InputError, match=message):
         notes(**changes)
 
 
 @pytest.mark.parametrize("key", ["accumulate", "activation_checkpointing", "clip_grad_norm", "evaluation", "precision"])
-def test_a_schedule_refuses_what_its_pass_cannot_do(key: str) -> None:
+def test_schedule_rejects_unsupported_training_settings(key: str) -> None:
     value: Any = {
         "accumulate": 2,
         "activation_checkpointing": "full",
@@ -108,7 +109,7 @@ def test_a_schedule_without_buffer_support_rejects_batch_norm(monkeypatch: pytes
         notes(workload=module("make_batch_norm"), schedule={"name": "async_server"}, mesh={"replicas": 3})
 
 
-def test_compressions_that_take_nothing_say_so() -> None:
+def test_compression_without_tensors_gets_a_note() -> None:
     powersgd = {"name": "powersgd", "rank": 8}
     (line,) = notes(compression={"shards": powersgd})
     assert re.match(r"compression.shards: powersgd .*mesh.shards is 1", line)
@@ -116,7 +117,7 @@ def test_compressions_that_take_nothing_say_so() -> None:
     assert re.match(r"compression.shards: powersgd .*none .* 3 gradients", line)
 
 
-def test_when_things_cross_replicas_matters_only_where_they_do() -> None:
+def test_gradient_sync_without_replicas_gets_a_note() -> None:
     dion = {"name": "dion", "lr": 0.01, "rank": 2}
     once, owners = {"gradient_sync": "once"}, {"matrix_batches": "owners"}
     assert notes(mesh={"replicas": 2, **once}) == notes(mesh={"replicas": 2, **owners}, optimizer=dion) == []
@@ -161,7 +162,7 @@ ADAMW, SIGNUM = ({"name": name, "lr": 0.01} for name in ("adamw", "signum"))
         ({"name": "error_feedback", "codec": "sparseloco"}, ADAMW, "codec of sparseloco.*{name: sparseloco}"),
     ],
 )
-def test_combinations_that_are_another_method_are_said(
+def test_combination_that_differs_from_its_paper_gets_a_note(
     method: dict[str, Any], optimizer: dict[str, Any], expected: str | None
 ) -> None:
     found = notes(compression={"replicas": method}, optimizer=optimizer, mesh={"replicas": 2})
@@ -184,7 +185,7 @@ def test_combinations_that_are_another_method_are_said(
         ("randk(rescale=True)", "noise .* codec: randk}"),
     ],
 )
-def test_codecs_that_need_a_memory_say_so_on_the_wire(codec: str, expected: str | None) -> None:
+def test_biased_wire_codec_suggests_error_feedback(codec: str, expected: str | None) -> None:
     found = notes(wire={"grads": codec}, mesh={"replicas": 2})
     assert len(found) == (expected is not None)
     assert expected is None or re.search(expected, found[0]), found
@@ -207,14 +208,14 @@ def test_error_feedback_warns_about_expansive_codecs(changes: dict[str, Any]) ->
         scenario(**changes)
 
 
-def test_what_does_not_move_is_said() -> None:
+def test_unused_and_frozen_parameters_get_a_note() -> None:
     (line,) = notes(workload=module("make_idle"))
     assert re.search(r"later\.\w+, later\.\w+, rare\.\w+ and 1 more.*not updated", line)
     (line,) = notes(workload=module("make_partly_frozen"))
     assert re.match(r"2 of 4 .*frozen \(54 of 75 ", line)
 
 
-def test_a_warm_up_longer_than_the_run_is_said() -> None:
+def test_warmup_longer_than_the_run_gets_a_note() -> None:
     (line,) = notes(lr_schedule={"warmup": 8})
     assert re.match(r"lr_schedule.warmup: 8 .* 2\b.* 0.25 of optimizer.lr", line)
 
@@ -228,7 +229,7 @@ def test_a_warm_up_longer_than_the_run_is_said() -> None:
         ({"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}}, None),
     ],
 )
-def test_a_loss_of_few_digits_is_said(changes: dict[str, Any], advice: str | None) -> None:
+def test_low_precision_loss_gets_a_note(changes: dict[str, Any], advice: str | None) -> None:
     own = changes.pop("own", False)
     workload = {**MODULE, "model": f"{USER}:make_lossy", "loss": None} if own else MODULE
     lines = notes(workload=workload, **changes)
@@ -252,7 +253,7 @@ def test_check_shows_every_parameter_with_its_role_rule_and_decay() -> None:
     assert Scenario.from_dict(scenario().to_dict()) == scenario()
 
 
-def test_between_meetings_replicas_are_judged_by_themselves() -> None:
+def test_compression_under_diloco_is_checked_against_the_outer_optimizer() -> None:
     """What they tell each other goes to the outer optimizer, and the inner one knows one replica."""
     dion, mesh = {"name": "dion", "lr": 0.01, "rank": 2}, {"replicas": 2, "shards": 2}
     sparse = {"optimizer": dion, "compression": {"replicas": {"name": "sparseloco"}}, "mesh": mesh}
@@ -262,17 +263,19 @@ def test_between_meetings_replicas_are_judged_by_themselves() -> None:
     assert "with {name: sgd, momentum: 0.9}" in line
 
 
-def test_replicas_that_never_meet_are_told() -> None:
+def test_run_without_synchronization_gets_a_note() -> None:
     (line,) = notes(mesh={"replicas": 2}, schedule={"name": "diloco"})
     assert re.fullmatch(r"schedule: diloco .* 100 steps; got 2", line)
 
 
-def test_a_model_hands_out_its_output_as_asked_under_any_schedule() -> None:
-    """``simdist plan`` sets it for every model, whoever trains it."""
-    notes(schedule={"name": "async_server"}, mesh={"replicas": 3}, precision={"output_dtype": "bfloat16"})
+@pytest.mark.parametrize("dtype", [None, "bfloat16"])
+def test_output_dtype_applies_under_a_schedule_without_mixed_precision(dtype: str | None) -> None:
+    chosen = scenario(workload=MODULE, schedule="async_server", mesh={"replicas": 3}, precision={"output_dtype": dtype})
+    task = build_job(chosen, build_task(chosen)).task
+    assert task.loss(task.initial(), task.batch(0, 1)).dtype == getattr(torch, dtype or "float32")
 
 
-def test_contention_without_overlap_changes_nothing_and_says_so() -> None:
+def test_contention_without_overlap_gets_a_note() -> None:
     (line,) = notes(compute={"contention": 0.5})
     assert re.match(r"compute.contention: 0.5 .*overlap.policy .*none", line)
     assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []
