@@ -14,6 +14,8 @@ SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do ca
 # Two processes for two cores. Each file stays in one process, because fixtures such as a Ray cluster are expensive.
 # Keep the order from tests/conftest.py, which starts with the files that share a Ray.
 PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+# Record each test's duration; `python -m tests.slowest_files build/durations/*.xml` adds them up by file.
+DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 
 # `make test-lowest` has its own environment. LOWEST_TESTS selects its tests; the ignored files name operators and
 # optimizers that the oldest versions lack.
@@ -58,17 +60,17 @@ $(STAMP): $(RUNTIME)
 demo: $(RUNTIME) ## train, retime and plot bandwidth against convergence (ARGS="--verbose" passes options)
 	@$(BIN)/simdist demo $(if $(DEMO),--out "$(DEMO)") $(ARGS)
 
-test: $(STAMP) ## run the quick test suite (about five minutes on two cores)
-	$(PYTEST)
+test: $(STAMP) ## run the quick test suite (under five minutes on two cores)
+	$(PYTEST) $(DURATIONS)
 
 test-slow: $(STAMP) ## run the remaining parameter cases and the expensive tests
-	$(PYTEST) -m slow
+	$(PYTEST) $(DURATIONS) -m slow
 
-test-all: $(STAMP) ## run both suites in one session, which shares their imports, fixtures and finished runs
-	$(PYTEST) -m "not (gpu or root)"
+test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaustive cases (over an hour; not in CI)
+	$(PYTEST) --all-cases -m "not (gpu or root or bench)"
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
-	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device -m "slow or gpu or not slow"
+	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device --all-cases -m "slow or gpu or not slow"
 
 test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)
 	$(subst $(BIN),$(LOWEST)/bin,$(PYTEST)) -o filterwarnings= $(LOWEST_TESTS)
@@ -91,7 +93,8 @@ fidelity: $(STAMP) ## compare simulated times with the committed measurements
 fidelity-measure: $(STAMP) ## first measure missing cases (needs root, iproute2, python3-simgrid; up to an hour)
 	$(BIN)/python -m analysis.fidelity --measure
 
-bench: $(STAMP) ## measure emulation overhead (90 minutes on two idle cores, plus installing Flower once)
+bench: $(STAMP) ## smoke-test the benchmarks, then measure emulation overhead (90 minutes on two idle cores, plus installing Flower once)
+	$(BIN)/python -m pytest tests/analysis/test_benchmarks.py -m bench
 	$(BIN)/python -m analysis.benchmarks --make-flower
 
 docs: $(STAMP) ## build the documentation in build/site and check its links

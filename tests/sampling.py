@@ -1,77 +1,98 @@
-"""Choose the cases of parametrized tests that ``make test`` runs. ``make test-slow`` runs the others.
+"""Choose the test cases of each suite.
 
-By default, a test keeps enough cases to cover every pair of parameter values. ``@pytest.mark.sample(n)`` limits an
-expensive test to n cases, which cover as many values and pairs as they can.
+A grid of three or more ``parametrize`` markers keeps enough cases to use every pair of parameter values.
+``@pytest.mark.cover(2)`` does the same for a grid that one marker lists, and ``cover(1)`` keeps only enough cases to
+use every value. ``@pytest.mark.exhaustive`` leaves out a costly test or case that is a variant of another, and
+``exhaustive(keep=["muon"])`` all cases but those whose ID matches one of these regular expressions.
+``pytest --all-cases`` runs everything.
 
-``@pytest.mark.cover(1)`` reduces a cross product, in all suites, to cases that use every parameter value, and
-``cover(2)`` to cases that use every pair of values. ``pytest --all-cases`` runs the whole product.
+Of the kept cases, ``@pytest.mark.sample(n)`` gives ``make test`` n that cover as many values and pairs as they can.
+``make test-slow`` runs the others.
 """
 
+import heapq
+import re
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from itertools import combinations, count
 
 import pytest
 
+_NOT_QUICK = ("slow", "gpu", "root", "bench")
+
 
 def choose_cases(cases: Sequence[tuple[Hashable, ...]], limit: int | None = None) -> set[int]:
     """Return the indices of a greedy pairwise cover of ``cases``, or of its first ``limit`` members."""
-    values = [set(enumerate(case)) for case in cases]
-    pairs = [set(combinations(enumerate(case), 2)) for case in cases]
-    # A golden-ratio order breaks ties, so that a small sample spreads over the list instead of taking its head.
-    waiting = sorted(range(len(cases)), key=lambda index: index * 0.618034 % 1)
-    chosen: set[int] = set()
-    while waiting and len(chosen) != limit:
-        best = max(waiting, key=lambda index: (len(values[index]), len(pairs[index])))
-        chosen.add(best)
-        for index in waiting:
-            if index != best:
-                values[index] -= values[best]
-                pairs[index] -= pairs[best]
-        waiting = [index for index in waiting if index != best and (values[index] or pairs[index])]
+    return set(_order_cases(cases)[:limit])
+
+
+def _order_cases(cases: Sequence[tuple[Hashable, ...]]) -> list[int]:
+    """Return the indices of a pairwise cover. Each case adds the most new values, and then the most new pairs."""
+    covered: set[Hashable] = set()
+
+    def rank(index: int) -> tuple[int, int, float, int]:
+        values = set(enumerate(cases[index]))
+        pairs = set(combinations(enumerate(cases[index]), 2))
+        # A golden-ratio order breaks ties, so that a small sample spreads over the list instead of taking its head.
+        return -len(values - covered), -len(pairs - covered), index * 0.618034 % 1, index
+
+    waiting = sorted(map(rank, range(len(cases))))
+    chosen: list[int] = []
+    while waiting:  # A case's gain can only shrink, so one whose rank is still current is the best.
+        known = heapq.heappop(waiting)
+        if (current := rank(index := known[-1])) == known:
+            chosen.append(index)
+            covered.update(enumerate(cases[index]), combinations(enumerate(cases[index]), 2))
+        elif any(current[:2]):
+            heapq.heappush(waiting, current)
     return chosen
 
 
 def cover_cases(cases: Sequence[tuple[Hashable, ...]], strength: int) -> set[int]:
     """Return the indices of cases that contain every value (``strength`` 1) or every pair of values (2)."""
     assert strength in (1, 2)
+    ordered = _order_cases(cases)
     if strength == 2:
-        return choose_cases(cases)
+        return set(ordered)
     values = {value for case in cases for value in enumerate(case)}
-    fewest = max(len(set(column)) for column in zip(*cases, strict=True))
-    samples = (choose_cases(cases, limit) for limit in count(fewest))
-    return next(chosen for chosen in samples if {value for i in chosen for value in enumerate(cases[i])} == values)
+    samples = (ordered[:limit] for limit in count(max(len(set(column)) for column in zip(*cases, strict=True))))
+    return next(set(chosen) for chosen in samples if {value for i in chosen for value in enumerate(cases[i])} == values)
 
 
 def find_redundant_cases(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases that tests marked ``cover`` do not need."""
+    """Return the cases that only ``--all-cases`` runs."""
+    redundant = {item for item in items if _is_exhaustive(item)}
+    for cases in _group_by_test([item for item in items if item not in redundant]):
+        marker = cases[0].get_closest_marker("cover")
+        if marker or len([*cases[0].iter_markers("parametrize")]) >= 3:
+            chosen = cover_cases(_identify(cases), marker.args[0] if marker else 2)
+            redundant |= {case for index, case in enumerate(cases) if index not in chosen}
+    return redundant
+
+
+def mark_unsampled_as_slow(items: Sequence[pytest.Item]) -> None:
+    """Mark the cases outside each test's sample as slow. Cases that need a GPU or root are in neither suite."""
+    for cases in _group_by_test([item for item in items if not any(map(item.get_closest_marker, _NOT_QUICK))]):
+        if marker := cases[0].get_closest_marker("sample"):
+            chosen = choose_cases(_identify(cases), *marker.args)
+            for index, case in enumerate(cases):
+                if index not in chosen:
+                    case.add_marker(pytest.mark.slow)
+
+
+def _is_exhaustive(item: pytest.Item) -> bool:
+    marker = item.get_closest_marker("exhaustive")
+    return marker is not None and not any(re.search(one, item.callspec.id) for one in marker.kwargs.get("keep", ()))
+
+
+def _group_by_test(items: Sequence[pytest.Item]) -> list[list[pytest.Function]]:
     tests = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("cover"):
+        if hasattr(item, "callspec"):
             tests[item.nodeid.partition("[")[0]].append(item)
-    redundant = set()
-    for cases in tests.values():
-        chosen = cover_cases(_identify(cases), *cases[0].get_closest_marker("cover").args)
-        redundant |= {case for index, case in enumerate(cases) if index not in chosen}
-    return redundant
+    return list(tests.values())
 
 
 def _identify(cases: Sequence[pytest.Function]) -> list[tuple[int, ...]]:
     # Parameter values need not be hashable, but pytest passes the same objects to every case.
     return [tuple(map(id, case.callspec.params.values())) for case in cases]
-
-
-def mark_unsampled_as_slow(items: Sequence[pytest.Item]) -> None:
-    """Mark the cases outside each test's sample as slow. Cases that need a GPU or root are in neither suite."""
-    tests = defaultdict(list)
-    for item in items:
-        if hasattr(item, "callspec") and not any(map(item.get_closest_marker, ("slow", "gpu", "root"))):
-            tests[item.nodeid.partition("[")[0]].append(item)
-    for cases in tests.values():
-        marker = cases[0].get_closest_marker("sample")
-        if marker is None and len([*cases[0].iter_markers("parametrize")]) < 3:
-            continue  # with two parameters, every case is a pair of its own
-        chosen = choose_cases(_identify(cases), marker.args[0] if marker else None)
-        for index, case in enumerate(cases):
-            if index not in chosen:
-                case.add_marker(pytest.mark.slow)

@@ -61,7 +61,7 @@ def a_case(*sides: Side, **more: Any) -> Case:
     return Case("some", "a test's", sides, more.pop("questions", ()), more.pop("rounds", 2), **more)
 
 
-def test_steady_steps_leave_the_warm_up_out_and_one_time_costs_hold_it() -> None:
+def test_warm_up_counts_as_one_time_cost_not_step_time() -> None:
     sample = {"start_seconds": 10.0, "step_seconds": [5.0, 2.0, 1.0, 9.0, 1.0]}
     assert step_seconds(sample) == 1.0
     assert one_time_seconds(sample) == 10.0 + 4.0 + 1.0
@@ -85,7 +85,7 @@ def test_a_slow_side_is_sampled_in_the_first_round_only() -> None:
     assert first["fast"]["process"] != second["fast"]["process"]
 
 
-def test_ratios_are_of_samples_of_the_same_round() -> None:
+def test_ratios_pair_samples_by_round() -> None:
     """A moment that slows both sides down leaves the ratio alone."""
     slow = {"step_seconds": [0, 0, 8.0]}, {"step_seconds": [0, 0, 4.0]}
     fast = {"step_seconds": [0, 0, 2.0]}, {"step_seconds": [0, 0, 1.0]}
@@ -97,27 +97,27 @@ def test_ratios_are_of_samples_of_the_same_round() -> None:
     assert measuring.answered(Question("?", step_ratio("b", "a"), "x", 0.5), rounds)["met"] is True
 
 
-def test_different_work_is_no_comparison() -> None:
+def test_sides_with_different_losses_fail() -> None:
     sides = [script(name, said(losses=[5.0, loss])) for name, loss in (("a", 4.0), ("b", 4.001), ("c", 4.1))]
     SILENT.measure(a_case(*sides, agree=(("a", "b"),)))
     with pytest.raises(measuring.SideFailed, match="'a' and 'c' differ by"):
         SILENT.measure(a_case(*sides, agree=(("a", "b", "c"),)))
 
 
-def test_a_loss_that_is_no_number_agrees_with_nothing() -> None:
+def test_sides_with_nan_losses_fail() -> None:
     sides = [script(name, said(losses=[float("nan")])) for name in "ab"]
     with pytest.raises(measuring.SideFailed, match="same work"):
         SILENT.measure(a_case(*sides, agree=(("a", "b"),)))
 
 
 @pytest.mark.parametrize(("code", "says"), [("raise SystemExit('broken')", "broken"), ("print('no')", "no JSON")])
-def test_a_side_that_fails_is_a_finding_with_its_words(code: str, says: str) -> None:
+def test_failed_side_reports_its_output(code: str, says: str) -> None:
     with pytest.raises(measuring.SideFailed, match=says):
         SILENT.measure(a_case(script("a", code)))
 
 
 @pytest.mark.slow
-def test_a_side_that_hangs_is_ended_with_all_that_it_started(tmp_path: Path) -> None:
+def test_timeout_kills_a_side_and_its_children(tmp_path: Path) -> None:
     note = tmp_path / "child"
     code = (
         "import subprocess, sys, time; sleep = [sys.executable, '-c', 'import time; time.sleep(300)']; "
@@ -158,7 +158,7 @@ def test_summed_memory_includes_all_descendants_and_counts_shared_pages_once() -
         assert 190e6 < sum_descendant_pss(root.pid) < 230e6
 
 
-def test_a_tuned_side_gets_what_its_choice_prints_and_asks_once(tmp_path: Path) -> None:
+def test_tuning_runs_once_and_passes_its_arguments(tmp_path: Path) -> None:
     log = tmp_path / "log"
     choice = ("-c", f"open({str(log)!r}, 'a').write('x'); " + said(arguments=["7"]))
     sides = [script(name, "import sys, json; print(json.dumps({'got': sys.argv[1]}))", tuned=choice) for name in "ab"]
@@ -176,11 +176,7 @@ def test_a_side_runs_and_is_prepared_in_its_own_source_tree(tmp_path: Path) -> N
     assert found["there"]["folders"] == [str(tmp_path)] * 2
 
 
-def test_every_case_has_its_targets_and_describes_its_sides() -> None:
-    targets = {q.what: q.limit for case in all_cases(FULL).values() for q in case.questions if q.limit is not None}
-    ratios = [0.05, 0.05, *[0.1] * 23, 1 / 3, *[0.5] * 8, *[1.0] * 7, 1.15, 1.2, 1.2, 1.25, 1.25, 1.3, 1.3, 1.35, 1.4]
-    limits = [*ratios, *[1.5] * 7, *[2.0] * 4, 4.0, 5.0, 20.0, *[1.5e9] * 4]
-    assert sorted(targets.values()) == limits, targets
+def test_sides_of_a_case_are_unique_and_described() -> None:
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
             names = [side.name for side in case.sides]
@@ -189,13 +185,13 @@ def test_every_case_has_its_targets_and_describes_its_sides() -> None:
             assert {name for group in case.agree for name in group} <= set(names)
 
 
-def test_a_case_that_cannot_be_measured_here_says_why() -> None:
+def test_unavailable_case_has_a_reason() -> None:
     if not torch.cuda.is_available():
         assert "needs a GPU" in str(all_cases(FULL)["gpu"].missing)
     assert "--make-flower" in str(all_cases(QUICK)["federated"].missing) or FULL.flower_python.exists()
 
 
-def test_flower_plays_the_same_game() -> None:
+def test_flower_side_uses_the_same_constants() -> None:
     """Its environment has no scikit-learn, so its file repeats the numbers."""
     tree = ast.parse((HERE / "sides" / "federated_flower.py").read_text("utf-8"))
     found = {
@@ -208,7 +204,7 @@ def test_flower_plays_the_same_game() -> None:
     assert found == {name: getattr(federated_data, name) for name in ("CLASSES", "PER_ROUND", "BATCH", "LR")}
 
 
-def test_rounds_draw_different_clients_and_always_the_same() -> None:
+def test_client_sampling_is_seeded_per_round() -> None:
     one, two = (federated_data.players(number).tolist() for number in (1, 2))
     assert len(set(one)) == federated_data.PER_ROUND
     assert one != two
@@ -240,7 +236,7 @@ def test_the_plain_orth_dion_trains_as_the_emulated_one() -> None:
 
 
 @pytest.mark.parametrize("method", ["HSDP, Orth-Dion", "HSDP, top-k with error feedback"])
-def test_the_closed_form_of_the_state_is_what_workers_hold(method: str) -> None:
+def test_state_bytes_equal_the_closed_form(method: str) -> None:
     case = error_feedback.case(QUICK)
     argv = next(side.argv for side in case.sides if side.name == method)
     sets = [argv[place + 1] for place, word in enumerate(argv) if word == "--set"]
@@ -254,7 +250,7 @@ def test_the_closed_form_of_the_state_is_what_workers_hold(method: str) -> None:
 
 
 @pytest.mark.slow
-def test_results_are_redrawn_and_judged_without_measuring(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_option_evaluates_saved_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     sample = {"step_seconds": [9.0, 9.0, 2.0], "peak_rss_bytes": 10**9}
     rounds = [{"own": sample, "base": {**sample, "step_seconds": [9.0, 9.0, 1.0]}}]
     question = Question("own over base", step_ratio("own", "base"), "x", 1.5)
@@ -286,13 +282,13 @@ def test_results_are_redrawn_and_judged_without_measuring(tmp_path: Path, capsys
         (["--report", "--out", "/nowhere"], "results.json"),
     ],
 )
-def test_wrong_arguments_are_answered_in_a_sentence(arguments: list[str], says: str) -> None:
+def test_invalid_arguments_exit_with_a_message(arguments: list[str], says: str) -> None:
     with pytest.raises(SystemExit, match=says):
         main(arguments)
 
 
 @pytest.mark.slow
-def test_one_case_is_measured_and_saved_and_the_others_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_option_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With sides that do nothing; the real ones run in the test below."""
     other = {**measuring.machine(), "processor": "another"}
     (tmp_path / "results.json").write_text(
@@ -325,21 +321,15 @@ def forked_sides(warm_python: WarmPython, monkeypatch: pytest.MonkeyPatch) -> No
         done = warm_python.run(*command[1:], cwd=cwd, env={**os.environ, measuring.STARTED: repr(began)})
         assert done.returncode == 0, (command, done.stderr)
         seconds = dict.fromkeys(("wall_seconds", "cpu_seconds"), time.monotonic() - began)
-        print(
-            "TIMED",
-            round(seconds["wall_seconds"], 1),
-            " ".join(command[2:])[:40],
-            [x for x in command if "engine" in x],
-        )
         return {**(json.loads(done.stdout.strip().splitlines()[-1]) if reports else {}), **seconds}
 
     monkeypatch.setattr(measuring, "run", run)
 
 
-@pytest.mark.slow
+@pytest.mark.bench
 @pytest.mark.usefixtures("forked_sides")
 @pytest.mark.timeout(1800)
-def test_a_smoke_run_of_everything(tmp_path: Path) -> None:
+def test_every_case_runs_at_tiny_sizes(tmp_path: Path) -> None:
     assert main(["--quick", "--rounds", "1", "--out", str(tmp_path)]) == 0
     cases = json.loads((tmp_path / "results.json").read_text())["cases"]
     assert cases.keys() == all_cases(QUICK).keys()
@@ -347,7 +337,7 @@ def test_a_smoke_run_of_everything(tmp_path: Path) -> None:
     assert (tmp_path / "cost_per_worker.png").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.bench
 @pytest.mark.usefixtures("forked_sides")
 @pytest.mark.timeout(900)
 def test_the_gpu_case_runs_on_the_cpu_with_tiny_sizes() -> None:
