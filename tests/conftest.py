@@ -77,6 +77,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: item.path not in _on_ray)
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Release the reused actors before a test that may need their places."""
+    if (shared := sys.modules.get("tests.ray.shared")) and "warm_actors" not in getattr(item, "fixturenames", ()):
+        shared.stop_actors()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     """Stop the embedded Ray before a file that does not share it. The fork server stays, to speed up later starts."""
@@ -123,3 +129,12 @@ def cluster() -> None:
     from tests.ray import shared
 
     shared.begin()
+
+
+@pytest.fixture
+def warm_actors(cluster: None) -> Iterator[None]:
+    """The shared Ray, on which consecutive runs and tests reuse their actors' processes. Not for tests of failures."""
+    from tests.ray import shared
+
+    with shared.reuse_actors():
+        yield

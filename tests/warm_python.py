@@ -1,4 +1,4 @@
-"""Run ``python -m MODULE`` or ``python SCRIPT`` in a fork of an interpreter that has already imported torch.
+"""Run ``python -m MODULE``, ``-c CODE`` or ``SCRIPT`` in a fork of an interpreter that has already imported torch.
 
 The imports take several seconds, which is most of a short command. Each command still gets a process of its own, but
 tests of startup, signals, or variables that libraries read on import need a fresh interpreter instead.
@@ -86,6 +86,9 @@ def execute(words: Sequence[str], cwd: str, env: Mapping[str, str], outputs: Seq
     if words[0] == "-m":
         sys.argv, sys.path[:0] = list(words[1:]), [cwd]
         runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    elif words[0] == "-c":
+        sys.argv, sys.path[:0] = ["-c", *words[2:]], [cwd]
+        exec(words[1], {"__name__": "__main__"})
     else:
         script = Path(words[0]).absolute()
         sys.argv, sys.path[:0] = list(words), [str(script.parent)]

@@ -8,9 +8,10 @@ import pytest
 from simdist.ray.tasks import FolderJob, run_folder_jobs
 from tests.device import user_code
 from tests.device.cases import METHODS, RAY_METHODS, is_uniform
-from tests.device.driver import start_ray, stop_actors, stop_ray
+from tests.device.driver import start_ray, stop_ray
 from tests.device.process import start_process
 from tests.device.training import resume, train
+from tests.ray.shared import stop_actors
 
 pytestmark = pytest.mark.slow
 
@@ -40,6 +41,7 @@ def on_driver(uses_stand_in):
         assert not call(stop_ray), "a driver must not need a GPU"
 
 
+@pytest.mark.exhaustive
 def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_path):
     changes = METHODS["optimizer torch.optim:AdamW"]
     whole = on_driver(train, changes, tmp_path / "run", **ON_RAY, block="stacked")
@@ -48,7 +50,11 @@ def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_p
     assert on_driver(resume, tmp_path / "run") == whole
 
 
-# Cases with the same kind of actor are adjacent, so that they share processes.
+# One case for each kind of actor and state: test_methods.py has every method on the device, and tests/schedules every
+# schedule on Ray. Cases with the same kind of actor are adjacent, so that they share processes.
+@pytest.mark.exhaustive(
+    keep=["inspected", "optimizer (orth_dion|muon),", "schedule (streaming_diloco|scaffold|pipeline)$"]
+)
 @pytest.mark.parametrize("name", sorted(CASES, key=lambda name: not is_uniform(CASES[name])))
 def test_a_method_trains_and_resumes_with_the_bits_of_inline(on_device, on_driver, tmp_path, name):
     inline = on_device(train, CASES[name])

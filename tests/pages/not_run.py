@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-#: This guide downloads a model, and its blocks depend on each other, so ``test_fine_tuning.py`` runs it as a whole.
+#: This guide needs a model, and its blocks depend on each other, so ``test_fine_tuning.py`` runs it as a whole.
 FINE_TUNING = "docs/how_to/fine_tuning.md"
 #: Maps a command prefix to the reason for skipping it.
 NOT_RUN = {

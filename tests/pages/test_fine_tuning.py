@@ -1,4 +1,4 @@
-"""The fine-tuning guide runs as written, shortened to two steps on a small text. It downloads distilgpt2."""
+"""The fine-tuning guide runs as written, shortened to two steps on a small text."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import torch
 
 import simdist
 from simdist.scenario.overrides import override
+from simdist.workloads.hugging_face import save_byte_tokenizer
 from tests.pages.blocks import blocks_of, commands
 from tests.pages.not_run import FINE_TUNING
 from tests.pages.workspace import CUT
@@ -18,12 +19,30 @@ from tests.workloads.architectures import TEXT
 __all__ = ["call"]  # a fixture
 
 
+DISTILGPT2 = "distilbert/distilgpt2"
+
+
+def save_tiny_model(folder):
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=256, n_layer=1, n_embd=32, n_head=2, bos_token_id=0, eos_token_id=0)
+    GPT2LMHeadModel(config).save_pretrained(folder)
+    save_byte_tokenizer(folder)
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # includes the download, and Ray's actors yield the processor to other tests
-def test_distilgpt2_is_fine_tuned_on_ray_and_reloaded_with_transformers(call, tmp_path):
+@pytest.mark.timeout(900)  # includes the download
+@pytest.mark.parametrize(
+    ("name", "tokens"),
+    [("./tiny", [*b"Hello world"]), pytest.param(DISTILGPT2, [15496, 995], marks=pytest.mark.exhaustive)],
+)
+def test_model_is_fine_tuned_on_ray_and_reloaded_with_transformers(call, tmp_path, name, tokens):
+    save_tiny_model(tmp_path / "tiny")
     scenario, train, reload = blocks_of(FINE_TUNING)
     (tmp_path / "mine.txt").write_text(TEXT)
-    (tmp_path / "distilgpt2.py").write_text(re.sub(*CUT, scenario.text).replace('"stdlib"', '"file:mine.txt"'))
+    source = re.sub(*CUT, scenario.text).replace('"stdlib"', '"file:mine.txt"').replace(DISTILGPT2, name)
+    (tmp_path / "distilgpt2.py").write_text(source)
     [(_, *arguments)] = commands(train)
     status, _, errors = call(*arguments)
     assert status == 0, errors
@@ -32,7 +51,7 @@ def test_distilgpt2_is_fine_tuned_on_ray_and_reloaded_with_transformers(call, tm
     model, run = names["model"], simdist.load("runs/distilgpt2")
     assert (run.summary["engine"], run.scenario.optimizer.name) == ("ray", "orth_dion")
     assert model.lm_head.weight is model.transformer.wte.weight
-    assert names["tokenizer"].encode("Hello world") == [15496, 995]
+    assert names["tokenizer"].encode("Hello world") == tokens
 
     # A tiny model has the same validation batches and is much faster to build.
     tiny = {"workload.pretrained": False, "workload.config": {"n_layer": 1, "n_embd": 2, "n_head": 1}}

@@ -8,8 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
-import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from tests.pages.blocks import BLOCKS, ROOT, SHELLS, Block, blocks_of, commands
 from tests.pages.not_run import FINE_TUNING, reason
 from tests.pages.workspace import SHOWN, key_of, populate
 from tests.runs.resumed_runs import Call, call
+from tests.warm_python import WarmPython
 
 __all__ = ["call"]  # a fixture
 
@@ -28,30 +28,34 @@ GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and 
 _EXACT = re.compile(r"\b[\d.]+(?:[kMGT]?B|[mun]?s)\b")
 
 
-def python(*words: str) -> tuple[int, str, str]:
-    """Run a script of the clone in the reader's folder."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run([sys.executable, *words], env=environment, capture_output=True, text=True, timeout=600)
-    return done.returncode, done.stdout, done.stderr
+@pytest.fixture
+def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
+    """A function that runs a block's commands, except those in ``not_run.py``, and returns all that they print."""
+
+    def python(*words: str) -> tuple[int, str, str]:
+        done = warm_python.run(*words, env={**os.environ, "PYTHONPATH": str(ROOT)})
+        return done.returncode, done.stdout, done.stderr
+
+    def run(block: Block) -> str:
+        printed = ""
+        for words in commands(block):
+            if reason(words) is None:
+                status, answer, errors = {"simdist": call, "python": python}[words[0]](*words[1:])
+                assert status == 0, f"{block}: {' '.join(words)}: {errors}"
+                printed += answer + errors
+        return printed
+
+    return run
 
 
-def run(block: Block, call: Call) -> str:
-    """Run the commands of a block that are run, and return all that they print."""
-    printed = ""
-    for words in commands(block):
-        if reason(words) is None:
-            status, answer, errors = {"simdist": call, "python": python}[words[0]](*words[1:])
-            assert status == 0, f"{block}: {' '.join(words)}: {errors}"
-            printed += answer + errors
-    return printed
-
-
+# The smoke test of the findings trains whole studies, whose parts tests/analysis covers.
+@pytest.mark.exhaustive(keep=["^(?!docs/findings)"])
 @pytest.mark.parametrize("page", [page for page in GUIDES if page != FINE_TUNING])
-def test_the_commands_of_a_page_run(page: str, call: Call, tmp_path: Path) -> None:
+def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_path: Path) -> None:
     populate(tmp_path, page)
     for block in blocks_of(page):
         if block.language in SHELLS:
-            run(block, call)
+            run(block)
 
 
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.language == "yaml"], ids=str)
@@ -62,13 +66,15 @@ def test_a_run_reads_the_files_that_are_shown(block: Block, call: Call, tmp_path
     assert status == 0, errors
 
 
-def test_the_readme_shows_what_its_commands_print(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_readme_shows_what_its_commands_print(
+    run: Callable[[Block], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COLUMNS", "200")
     shutil.copytree(ROOT / "scenarios", tmp_path / "scenarios")
     compared = 0
     for block in blocks_of("README.md"):
         if block.language == "console":
-            printed = run(block, call)
+            printed = run(block)
             shown = [line for line in block.text.splitlines() if not line.startswith("$")]
             for number in _EXACT.findall("\n".join(shown)):
                 assert number in printed, (str(block), number)

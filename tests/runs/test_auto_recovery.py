@@ -25,6 +25,7 @@ from simdist.files.yaml_io import dump_yaml
 from simdist.runs.runner import run
 from simdist.scenario import Scenario
 from tests.ray.several_nodes import cluster_of
+from tests.warm_python import WarmPython
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -197,6 +198,7 @@ def nodes() -> Iterator[Any]:
         yield cluster
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("_", ROUNDS)
 def test_a_node_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, nodes: Any, expected: dict[str, Any]
@@ -219,56 +221,57 @@ def test_a_node_is_killed(
         assert re.search(r"its node [\d.]+, .*no longer responds", reason)
 
 
-def simdist(*arguments: Any, kill_at: int | None = None) -> subprocess.Popen[str]:
+def start_simdist(*arguments: Any) -> subprocess.Popen[str]:
     """Start simdist in a process of its own, whose standard error is piped."""
-    program = ["-m", "simdist.commands.cli"] if kill_at is None else ["-c", TORN, str(kill_at)]
-    command = [sys.executable, *program, *map(str, arguments), "--quiet"]
+    command = [sys.executable, "-m", "simdist.commands.cli", *map(str, arguments), "--quiet"]
     root = str(Path(__file__).parents[2])
     path = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
     return subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env={**os.environ, "PYTHONPATH": path})
 
 
-def resumed(folder: Path, *arguments: str) -> str:
-    """Resume a run and return what it said."""
-    process = simdist("resume", folder, *arguments)
-    said = process.communicate(timeout=300)[1]
-    assert process.returncode == 0, said
-    return said
+def resume(python: WarmPython, folder: Path, *arguments: str) -> str:
+    """Resume a run in a process of its own, and return its standard error."""
+    done = python.run("-m", "simdist", "resume", folder, *arguments, "--quiet")
+    assert done.returncode == 0, done.stderr
+    return done.stderr
 
 
 @pytest.mark.parametrize("_", ROUNDS)
 def test_the_driver_is_killed(
-    _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any]
+    _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any], warm_python: WarmPython
 ) -> None:
     engine = draw.choice([{"name": "inline"}, {"name": "ray", "actors": 2}])
     file = tmp_path / "scenario.yaml"
     file.write_text(dump_yaml(scenario(project, engine, draw.randint(1, 4)).to_dict()))
-    process = simdist("run", file, "--trust", "--out", tmp_path / "run")
+    process = start_simdist("run", file, "--trust", "--out", tmp_path / "run")
     plan(project, draw, str(process.pid))
     said = process.communicate(timeout=300)[1]
     assert process.returncode in (-signal.SIGKILL, 0), said  # 0: it was faster than a late kill
     # with any other engine
-    resumed(tmp_path / "run", *draw.choice([[], ["--engine=inline"], ["--engine=ray", "--set=engine.actors=3"]]))
+    resume(
+        warm_python,
+        tmp_path / "run",
+        *draw.choice([[], ["--engine=inline"], ["--engine=ray", "--set=engine.actors=3"]]),
+    )
     same(tmp_path / "run", expected)
 
 
 @pytest.mark.parametrize("_", ROUNDS)
 def test_the_driver_is_killed_while_it_saves(
-    _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any]
+    _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any], warm_python: WarmPython
 ) -> None:
     """What was being written is no checkpoint; and should the disk lose part of one, it is refused, and named."""
     file = tmp_path / "scenario.yaml"
     chosen = scenario(project, {"name": "inline"}, 1)
     file.write_text(dump_yaml({**chosen.to_dict(), "checkpoint": {"every": 1, "keep": 9}}))
     # a checkpoint takes nine of them; two are whole by then
-    process = simdist("run", file, "--trust", "--out", tmp_path / "run", kill_at=draw.randint(19, 60))
-    said = process.communicate(timeout=300)[1]
-    assert process.returncode == -signal.SIGKILL, said
+    killed = warm_python.run("-c", TORN, draw.randint(19, 60), "run", file, "--trust", "--out", tmp_path / "run")
+    assert killed.returncode == -signal.SIGKILL, killed.stderr
     whole = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert len(whole) >= 2
     torn = draw.choice(sorted(whole[-1].iterdir()))
     torn.write_bytes(torn.read_bytes()[: draw.randrange(torn.stat().st_size)])
-    said = resumed(tmp_path / "run")
+    said = resume(warm_python, tmp_path / "run")
     assert re.search(rf"skipping .*{whole[-1].name}: .*corrupt: {torn.name}", said), said
     assert f"after step {len(whole) - 1} from {whole[-2].name}" in said
     same(tmp_path / "run", expected)

@@ -1,6 +1,7 @@
 """Invariants of every built-in schedule: bytes, engines, resuming, retiming, plans and composition."""
 
 import math
+from functools import cache
 from typing import NamedTuple
 
 import pandas as pd
@@ -166,13 +167,25 @@ def configure(name, **changes):
     return Scenario.from_dict({**settings, **own, **changes, **required})
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def train(tmp_path_factory):
     def train(name, on_step=None, **changes):
         folder = tmp_path_factory.mktemp(name) / "run"
         return simdist.run(configure(name, **changes), folder, progress=False, on_step=on_step)
 
     return train
+
+
+@pytest.fixture(scope="module")
+def plain(train):
+    """A function that returns a schedule's inline run, which is shared between tests."""
+    return cache(train)
+
+
+@pytest.fixture(scope="module")
+def composed(train):
+    """A function that returns a schedule's inline run with COMPOSED, which is shared between tests."""
+    return cache(lambda name: train(name, **COMPOSED))
 
 
 def assert_same_run(first, second):
@@ -187,9 +200,10 @@ def test_every_built_in_schedule_has_a_case():
     assert {name for name, cls in schedules.items() if cls.__module__.startswith("simdist.")} == CASES.keys()
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", CASES)
-def test_bytes_between_replicas_equal_the_closed_form(name, train):
-    run = train(name)
+def test_bytes_between_replicas_equal_the_closed_form(name, plain):
+    run = plain(name)
     assert run.ledger[run.ledger.axis != "shards"].sent_bytes_total.sum() == CASES[name].sent
 
 
@@ -205,42 +219,48 @@ def test_the_outer_codec_applies_only_to_parameter_changes(name, train):
 # A plan cannot know when AdAdaGrad's batch grows, or the sizes of FedZip's messages.
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name not in ("adadagrad", "fedzip")])
-def test_a_plan_has_the_bytes_and_times_of_the_run(name, train):
-    run = train(name)
+def test_a_plan_has_the_bytes_and_times_of_the_run(name, plain):
+    run = plain(name)
     estimate = plan(run.scenario)
     assert estimate.ledger.sha256() == run.summary["ledger_sha256"]
     assert estimate.times[-1].simulated_seconds == run.summary["simulated_seconds"]
 
 
+# Cases with the same kind of actor are adjacent, so that they share processes.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
-def test_ray_equals_inline(name, train, cluster):
-    assert_same_run(train(name, **COMPOSED, engine={"name": "ray", "actors": 2}), train(name, **COMPOSED))
+@pytest.mark.parametrize("name", sorted(CASES, key=lambda name: configure(name, **COMPOSED).lockstep))
+def test_ray_equals_inline(name, train, composed, warm_actors):
+    assert_same_run(train(name, **COMPOSED, engine={"name": "ray", "actors": 2}), composed(name))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", TIMELESS)
-def test_stacked_equals_inline_up_to_rounding(name, train):
-    stacked, inline = train(name, engine={"name": "stacked"}), train(name)
+def test_stacked_equals_inline_up_to_rounding(name, train, plain):
+    stacked, inline = train(name, engine={"name": "stacked"}), plain(name)
     assert stacked.summary["ledger_sha256"] == inline.summary["ledger_sha256"]
     torch.testing.assert_close(stacked.parameters, inline.parameters, rtol=0, atol=1e-9)
 
 
+# Most cases synchronize in step 3, so the stops are before, at and just after a synchronization.
 @pytest.mark.sample(1)
+@pytest.mark.parametrize("stops", [(2, 3, 4), pytest.param(range(1, STEPS), marks=pytest.mark.exhaustive)], ids=str)
 @pytest.mark.parametrize("name", CASES)
-def test_resuming_after_every_step_is_exact(name, train):
-    run = train(name, on_step=lambda row: True, **COMPOSED)
-    for _ in range(STEPS):
-        if run.summary["status"] != "completed":
-            run = simdist.resume(run, on_step=lambda row: row["step"] < STEPS, progress=False)
-    assert_same_run(run, train(name, **COMPOSED))
+def test_resuming_is_exact(name, stops, train, composed):
+    def stop(row):
+        return row["step"] in stops
+
+    run = train(name, on_step=stop, **COMPOSED)
+    assert run.summary["status"] == "stopped"
+    for _ in stops:
+        run = simdist.resume(run, on_step=stop, progress=False)
+    assert_same_run(run, composed(name))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", TIMELESS)
-def test_retiming_equals_a_fresh_run(name, train):
+def test_retiming_equals_a_fresh_run(name, train, composed):
     other = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": "fsdp"}}
-    recorded, fresh = train(name, **COMPOSED), train(name, **COMPOSED, **other)
+    recorded, fresh = composed(name), train(name, **COMPOSED, **other)
     assert recorded.summary["params_sha256"] == fresh.summary["params_sha256"]
     (retimed,) = simdist.retime(recorded, {key: fresh.scenario.to_dict()[key] for key in other})
     assert retimed.steps[[*TIME_COLUMNS]].equals(fresh.steps[[*TIME_COLUMNS]])
@@ -250,7 +270,7 @@ def test_retiming_equals_a_fresh_run(name, train):
 SELECTING = {"sparta", "streaming_diloco"}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]
 )
@@ -284,7 +304,7 @@ def build_dataset():
     return torch.utils.data.TensorDataset(3 * x + 2, x[:, :2].tanh())
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if "workload" not in (case.changes or {})])
 def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
     workload = {"name": "module", "model": build_normalized_model, "dataset": build_dataset, "batch": 4}
@@ -295,6 +315,7 @@ def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "des_loc", "lookahead", "gossip"])
 @pytest.mark.parametrize(
     "optimizer",
