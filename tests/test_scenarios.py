@@ -153,6 +153,7 @@ def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:
     """In another process and another folder: the file is found by the path that was saved."""
     file = HERE / "custom_optimizer.py"
@@ -168,7 +169,7 @@ def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cluster")
+@pytest.mark.usefixtures("warm_actors")
 @each_custom
 def test_actors_change_nothing(file: Path, tmp_path: Path) -> None:
     inline = run(file, tmp_path / "inline", small(file))

@@ -110,6 +110,7 @@ def outcome(case: str, mesh: MeshShape) -> Any:
     return references.run_dense(gradient, SHAPES, mesh.replicas, mesh.shards, STEPS, make, rate, SEED)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("case", CASES)

@@ -73,6 +73,7 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
     return total
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("key", "axis"), [(key, axis) for key, axis in PLACES if CATALOGUE[key].telescopes])
 def test_what_was_sent_and_what_is_remembered_add_up(key: str, axis: str) -> None:
@@ -115,6 +116,7 @@ LOSSLESS: dict[str, tuple[Compression, float]] = {
 }
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", LOSSLESS)
@@ -243,6 +245,7 @@ def restored(key: str, engine: str) -> Restored:
     return Restored(fed, gradients, memories)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
@@ -266,6 +269,7 @@ def usual_means(key: str, axis: str) -> list[dict[str, Tensor]]:
     return feed_with(CATALOGUE[key], axis, random_gradient(), steps=2, dtype=torch.float32).means[-1]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(7)
 @pytest.mark.parametrize("scale", [1e20, 1e-20])
 @pytest.mark.parametrize(("key", "axis"), PLACES)

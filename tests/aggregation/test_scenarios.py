@@ -139,6 +139,7 @@ OPTIMIZERS: list[dict[str, Any]] = [{"name": "adamw"}, {"name": "muon"}, {"name"
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda o: o["name"])
 @pytest.mark.parametrize("key", METHODS)
 def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None:
@@ -248,7 +249,7 @@ def test_one_of_five_does_no_harm(schedule: Any) -> None:
     ],
     ids=["compressed", "robust"],
 )
-def test_ray_gives_the_bits_of_inline(section: dict[str, Any], cluster: None) -> None:
+def test_ray_gives_the_bits_of_inline(section: dict[str, Any], warm_actors: None) -> None:
     inline, ray = (
         train(scenario(**section, steps=3, engine={"threads": 1, **engine}))
         for engine in ({"name": "inline"}, {"name": "ray", "actors": 2})

@@ -54,6 +54,7 @@ def test_payloads_have_the_stated_bytes(case: tuple[Codec, Stated]) -> None:
         assert all(part.shape[:2] == (2, 3) for part in payload)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(9)
 @pytest.mark.parametrize("dtype", FORMATS)
 def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -> None:
@@ -173,6 +174,7 @@ def test_the_mean_over_the_noise_is_the_message(case: tuple[Codec, Stated]) -> N
     assert ((found.mean(0) - message).abs() <= 4 * sigma + 1e-6).all()
 
 
+@pytest.mark.sample(6)
 def test_biased_codecs_do_not_say_otherwise(case: tuple[Codec, Stated]) -> None:
     """The law above would see it: its message is not on the lattice of those that round to the nearest."""
     codec, stated = case

@@ -89,6 +89,7 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
     return refused
 
 
+@pytest.mark.exhaustive(keep=["json"])
 @pytest.mark.parametrize(
     "name",
     ["summary.json", "environment.json", "program.json", "scenario.yaml"],

@@ -18,7 +18,6 @@ from tests.runs.resumed_runs import Call, call, prepared
 
 __all__ = ["call"]  # a fixture
 
-EXAMPLES = 300
 
 #: where results lie, and what does not hold any
 PLACES = [
@@ -141,11 +140,12 @@ def world(call: Call, tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_every_command_line_gets_an_answer_and_touches_nothing_of_others(
-    call: Call, world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.exhaustive)])
+def test_random_commands_exit_cleanly_and_keep_foreign_files(
+    call: Call, world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, examples: int
 ) -> None:
     @settings(
-        max_examples=EXAMPLES,
+        max_examples=examples,
         deadline=None,
         derandomize=True,
         suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large],

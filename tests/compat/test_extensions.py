@@ -23,6 +23,7 @@ def load_extensions(release="b096ffa"):
     return load_file(FIXTURES / release / "extensions.py")
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("release", "case"), EXPECTED)
 def test_extension_reproduces_its_release(release, case):
     assert load_extensions(release).measure(case) == pytest.approx(EXPECTED[release, case], rel=1e-5)
@@ -34,6 +35,7 @@ def test_stacked_engine(case):
     assert result == pytest.approx(EXPECTED["b096ffa", case], rel=1e-5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", ["schedule", "in_place_optimizer", "compression", "event_schedule"])
 def test_resume_is_bitwise_equal(case, tmp_path):
     scenario = load_extensions().build_scenario(case)

@@ -53,6 +53,7 @@ def snapshot(folder, pattern="*"):
     return {file: file.read_bytes() for file in Path(folder).rglob(pattern) if file.is_file()}
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("release", "kind"), FOLDERS)
 def test_load_retime_and_report(cli, release, kind):
     loaded = simdist.load(kind)
@@ -80,6 +81,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     assert len(compare([Path("run")]).timings.panel_bandwidths()) == 3
 
 
+@pytest.mark.sample(2)
 @each_release
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):
@@ -99,6 +101,7 @@ def test_new_key_with_another_value_is_a_difference(cli, call):
     assert "accumulate" in errors
 
 
+@pytest.mark.sample(3)
 @each_release
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_warns_if_losses_change(cli, release, source):
@@ -112,6 +115,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
     assert cli("compare run new")["settings"] == {}
 
 
+@pytest.mark.sample(1)
 @each_release
 @pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
 def test_repeat_and_extend_sweep(cli, release, source):
@@ -130,6 +134,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         assert len(simdist.load("sweep").methods) == 1
 
 
+@pytest.mark.sample(1)
 @third_release
 @pytest.mark.parametrize("kind", [*SCHEDULE_RUNS, pytest.param("launch", marks=pytest.mark.slow)])
 def test_rerun_repeats_the_stored_results(cli, kind):
@@ -140,6 +145,7 @@ def test_rerun_repeats_the_stored_results(cli, kind):
         assert list(new.steps[column]) == pytest.approx(list(stored.steps[column]), rel=1e-5)
 
 
+@pytest.mark.slow
 @third_release
 def test_ranked_plan_is_planned_again_with_the_stored_results(cli):
     stored = json.loads(Path("ranking/plan.json").read_text())["methods"]
@@ -173,6 +179,7 @@ def rename_methods():
     Path("tiny_study.yaml").write_text(text)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("release", "labels"),
     [

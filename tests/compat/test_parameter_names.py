@@ -16,6 +16,7 @@ def parameters(request, tmp_path):
     return run.parameters if request.param == "memory" else simdist.load(run.folder).parameters
 
 
+@pytest.mark.sample(2)
 def test_former_names_give_the_matrices_with_a_warning(parameters):
     for index, matrix in enumerate(parameters["fused.weight"].split([4, 2, 2])):
         name = f"fused.weight.{index}"
@@ -31,6 +32,7 @@ def test_former_names_give_the_matrices_with_a_warning(parameters):
             parameters[name]
 
 
+@pytest.mark.sample(1)
 def test_parameters_stay_a_plain_state_dict(parameters, tmp_path):
     torch.save(parameters, tmp_path / "model.pt")
     for state in (parameters, torch.load(tmp_path / "model.pt")):

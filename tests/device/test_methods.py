@@ -16,6 +16,12 @@ CASES = [
     for engine in ("inline", "stacked")
     if engine == "inline" or is_uniform(changes)
 ]
+#: Stacked workers run the same method code as inline ones, so a method of each kind stands for the others.
+STACKED = [
+    *("optimizer orth_dion", "optimizer muon", *TORCH_OPTIMIZERS, "codec int8", "codec topk", "schedule diloco"),
+    *("compression powersgd", "compression error_feedback", "attack a_little", "mixed precision"),
+    "accumulation, clipping and averaging",
+]
 STATEFUL = ["optimizer orth_dion", *TORCH_OPTIMIZERS, *(name for name in SCHEDULES if not is_uniform(METHODS[name]))]
 
 
@@ -25,6 +31,7 @@ def on_cpu(on_device):
     return cache(lambda name: on_device(train, METHODS[name], device="cpu"))
 
 
+@pytest.mark.exhaustive(keep=["-inline$", *(f"^{name}-" for name in STACKED)])
 @pytest.mark.parametrize(("name", "engine"), CASES)
 def test_a_method_trains_and_resumes(on_device, on_cpu, tmp_path, name, engine):
     whole = on_device(train, METHODS[name], tmp_path / "run", name=engine)
@@ -32,6 +39,7 @@ def test_a_method_trains_and_resumes(on_device, on_cpu, tmp_path, name, engine):
     assert on_device(resume, tmp_path / "run") == whole
 
 
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("name", STATEFUL)
 @pytest.mark.parametrize(("before", "after"), [("cpu", "cuda"), ("cuda", "cpu")])
 def test_a_run_resumes_on_another_device(on_device, tmp_path, name, before, after):

@@ -65,6 +65,7 @@ def turns(count: int) -> list[tuple[int, tuple[int, int]]]:
     return [(i, mesh) for i in range(count) for mesh in (MESHES[i % 2], MESHES[2])]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(RULES)))
 def test_every_rule_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
@@ -74,6 +75,7 @@ def test_every_rule_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, 
 METHODS = list(COMPRESSIONS)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(METHODS)))
 def test_every_compression_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:

@@ -191,7 +191,7 @@ def test_empty_payloads_cost_only_their_sizes(changes, train):
     [with_feedback("fedzip", "replicas"), {**HSDP, "wire": {"grads": "threshold"}}],
     ids=["lockstep", "events"],
 )
-def test_ray_equals_inline(changes, train, cluster):
+def test_ray_equals_inline(changes, train, warm_actors):
     assert_same_run(train(**changes, engine={"name": "ray", "actors": 2}), train(**changes))
 
 

@@ -48,6 +48,7 @@ def built(name: str) -> Task:
     return build_task(scenario(name, (1, 2)))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("engine", "mesh"), [("stacked", (2, 1)), ("inline", (1, 2))], ids=str)
 @pytest.mark.parametrize("name", LAYERS)

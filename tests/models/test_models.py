@@ -84,6 +84,7 @@ def close(one: dict[str, Tensor], other: dict[str, Tensor], tolerance: float = 1
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_parameters_after_some_steps_are_a_plain_loops(name: str, mesh: tuple[int, int]) -> None:
     ours = run(name, mesh)

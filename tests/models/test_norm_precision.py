@@ -47,6 +47,7 @@ def train(chosen):
         return engine.parameters(), last.report
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("model", [batch_norm, frozen_batch_norm, checkpointed_batch_norm, instance_norm])
 @pytest.mark.parametrize(

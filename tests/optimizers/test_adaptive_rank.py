@@ -135,6 +135,7 @@ def traces(outcome: Outcome) -> dict[str, list[int]]:
     return {p.name: [int(row["rank"]) for row in outcome.observations if row["matrix"] == p.name] for p in PARAMETERS}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", RULES)

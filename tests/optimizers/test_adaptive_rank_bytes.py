@@ -63,6 +63,7 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     return c * sent
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("mesh", "replica_sync", "wire_form"),

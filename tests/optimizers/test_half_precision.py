@@ -41,6 +41,7 @@ def near_single_precision(engine: str, **changes: Any) -> None:
     assert losses == pytest.approx(trained("float32", engine, **changes)[0], rel=_NEAR)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("rule", sorted(optimizers.names()))

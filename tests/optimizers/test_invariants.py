@@ -112,6 +112,7 @@ def with_identical_workers(case: Case, mesh: MeshShape) -> bool:
     return case.identical is not None and mesh != single(case, mesh) and (not included or mesh == MeshShape(2, 4))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(6)
 @over_runs(MANY, only=with_identical_workers)
 def test_identical_workers_are_one_worker(case: Case, driver: Driver, mesh: MeshShape) -> None:

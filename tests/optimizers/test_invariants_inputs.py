@@ -99,6 +99,7 @@ def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshSh
     assert not differing(random_run(case.rule, mesh, driver), outcome)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(7)
 @over_runs(SMALL)
 def test_nothing_is_changed_in_place(case: Case, driver: Driver, mesh: MeshShape) -> None:
@@ -138,6 +139,7 @@ def poor_gradients(parameters: list[Parameter]) -> Any:
     return lambda name, step, worker: values[name]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(5)
 @in_both_precisions
 @over_cases()

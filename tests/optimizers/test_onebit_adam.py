@@ -70,6 +70,7 @@ RULES = [
 ]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=lambda r: f"{r.codec} after {r.warmup_steps}")

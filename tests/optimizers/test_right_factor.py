@@ -54,7 +54,7 @@ def rule_of(name: str, rank: int, **more: Any) -> OrthDion:
     return OrthDion(lr=0.05, rank=rank, **(FAMILY[name] | more))
 
 
-@pytest.mark.cover(2)
+@pytest.mark.cover(1)
 @pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("driver", "mesh"),

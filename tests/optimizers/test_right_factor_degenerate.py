@@ -46,6 +46,7 @@ def poor_gradient(kind: str, shape: tuple[int, int]) -> Tensor:
     return g * {"tiny": 1e-20, "huge": 1e20, "graded": 1.0}[kind] * torch.logspace(0, -6 * (kind == "graded"), shape[1])
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("kind", "dtype"),

@@ -90,6 +90,7 @@ def test_experts_are_held_as_they_are() -> None:
     assert params["up"].shape == (5, 6, 9)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (1, 4)), ("stacked", (2, 2))], ids=str)
 @pytest.mark.parametrize("rule", RULES)

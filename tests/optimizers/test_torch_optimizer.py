@@ -49,6 +49,7 @@ RUNS: list[tuple[Driver, MeshShape]] = [
 ]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS[1:], ids=["inline 2x2", "stacked 1x4"])
 @pytest.mark.parametrize(("path", "arguments", "matrices"), GATHERED, ids=[path for path, *_ in GATHERED])

@@ -62,6 +62,7 @@ def laid_out(assignment: Assignment, values: dict[str, Tensor], like: Tensor, wo
     return mine
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS, ids=[f"{driver.name} {mesh}" for driver, mesh in RUNS])
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES, ids=[f"{path} {said}" for path, said, _ in MODES])

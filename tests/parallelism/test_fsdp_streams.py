@@ -66,6 +66,7 @@ def purposes(wave: WaveOps) -> set[str]:
     return {op.purpose for op in wave if isinstance(op, (CollectiveOp, ComputeOp))}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("cut", CUTS)

@@ -103,7 +103,7 @@ CASES = [
 ]
 
 
-@pytest.mark.cover(2)
+@pytest.mark.cover(1)
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor:UserWarning")
 @pytest.mark.parametrize(("name", "dtype", "way"), CASES, ids=str)
 @pytest.mark.slow

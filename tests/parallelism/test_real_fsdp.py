@@ -130,6 +130,7 @@ def assert_same(cut: Cut, mesh: tuple[int, int] = (1, 4), **changes: Any) -> Non
     assert Counter(booked) == Counter(fake(chosen, built(cut)))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("cut", CUTS)
@@ -159,6 +160,7 @@ def test_frozen_parameters_travel_like_the_others(model: str, reshard: bool | No
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("model", ["Twice", "InTurns", "Unused", "Recycled"])
 def test_units_are_gathered_for_each_call(model: str, reshard: bool | None) -> None:

@@ -122,6 +122,7 @@ def test_a_detour_over_other_shards_loses_no_compression_state(name) -> None:
     torch.testing.assert_close(moved.states, unbroken.states, rtol=0, atol=0)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(
@@ -169,6 +170,7 @@ def test_dion_keeps_its_momentum_when_it_changes_sides(name) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(
     "optimizer",
@@ -202,6 +204,7 @@ def test_each_step_trains_on_the_same_examples(workload) -> None:
     assert_unbroken(ROUTES["mixed"], workload=workload)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(

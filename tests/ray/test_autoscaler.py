@@ -118,6 +118,7 @@ def run(head: Host, folder: Path, actors: int, before: str = "") -> tuple[int, s
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["second"])
 @needs_root
 def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: Path) -> None:
     """The head has no place itself. Where they come within seconds, nothing is said of waiting."""
@@ -126,6 +127,7 @@ def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_root
 def test_a_run_does_not_wait_for_more_nodes_than_there_can_be(head: Host, tmp_path: Path) -> None:
     status, news = run(

@@ -101,6 +101,7 @@ def scenario(project: Path, engine: dict[str, Any], **changes: Any) -> Scenario:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable[[], None], address: str) -> None:
     found = []
     for engine_settings in ({"name": "inline"}, {"name": "ray", "actors": 4}):
@@ -210,6 +211,7 @@ def test_a_working_directory_that_is_too_big_is_refused(
     assert not ray.is_initialized()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_can_grow_is_waited_for(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -304,6 +306,7 @@ def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: 
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["deep"])
 @pytest.mark.parametrize(("file", "named"), [("model.py", "model.py:Reading"), ("lib/deep.py", "lib/deep.py")])
 def test_actors_do_not_start_again_with_code_that_was_edited(
     project: Path, address: str, file: str, named: str

@@ -220,6 +220,7 @@ class Several(Program):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["^3-2"])
 @pytest.mark.parametrize(
     ("replicas", "shards", "blocks"),
     [

@@ -129,6 +129,7 @@ def test_a_submitted_run_ends_up_at_a_url_with_the_bits_of_a_local_one(
     assert hashes(out) == hashes(tmp_path / "local")
 
 
+@pytest.mark.exhaustive
 def test_a_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "sweep"
     command = [*SIMDIST, "sweep", "scenario.yaml", "--over", "seed=0,1,2", "--ray-address", "auto"]
@@ -140,6 +141,7 @@ def test_a_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside
         assert hashes(out / f"seed={seed}") == hashes(tmp_path / str(seed))
 
 
+@pytest.mark.exhaustive
 def test_a_submitted_command_that_fails_fails_the_job_in_one_message(submit: Submit, inside: Path) -> None:
     done = submit(inside, *SIMDIST, "run", "scenario.yaml", "--set", "optimizer.lr=fast")
     assert done.returncode != 0

@@ -103,6 +103,7 @@ def test_an_older_processor_is_named_by_its_address(cluster: list[Host], tmp_pat
     assert {node["name"].split()[0] for node in nodes} == {near.address, old.address}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
@@ -112,6 +113,7 @@ def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Pat
     assert re.search(f"warning: nodes .*different .*DEFAULT on {old.address}", news), news
 
 
+@pytest.mark.exhaustive
 def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: list[Host], tmp_path: Path) -> None:
     """Both nodes reach the head, so Ray sees nothing; both have sent, so the system's keep-alive asks nothing."""
     head, near, old = cluster
@@ -129,6 +131,7 @@ def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: lis
     assert running.returncode == 0, news
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
 def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
@@ -146,6 +149,7 @@ def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp
     assert [*tmp_path.glob("runs/apart/checkpoints/step-*")]
 
 
+@pytest.mark.exhaustive
 def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_path: Path) -> None:
     """A firewall that opens Ray's ports only."""
     head, near, old = cluster
@@ -169,6 +173,7 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
     assert news.strip() == "Interrupted"
 
 
+@pytest.mark.exhaustive
 def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(cluster: list[Host], tmp_path: Path) -> None:
     head, near, _ = cluster
     inline = SCENARIO.replace("{name: ray, actors: 2, ports: 20000-20009}", "{name: inline}")
@@ -186,6 +191,7 @@ def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(clust
     assert re.search(f"died .*node on {near.address}.*retry 1 of 3", news), news
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: list[Host], tmp_path: Path) -> None:
     """The driver is on a node, and the head's whole machine goes. Last here: it needs the cluster anew."""

@@ -23,6 +23,7 @@ def address() -> Iterator[str]:
         yield cluster.address
 
 
+@pytest.mark.exhaustive(keep=["^2-2"])
 @pytest.mark.parametrize(("replicas", "shards", "on_nodes"), [(2, 2, [2, 2]), (1, 2, [1, 1])])
 def test_replicas_are_whole_on_nodes_and_a_single_one_is_spread(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replicas: int, shards: int, on_nodes: list[int]

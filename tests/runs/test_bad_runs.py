@@ -215,6 +215,7 @@ def descendants(mark: str) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="looks for processes in /proc")
 @pytest.mark.parametrize(
     ("engine", "schedule"),

@@ -98,6 +98,7 @@ def test_the_saved_model_reproduces_the_validation_loss(case, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ray_sweeps_and_resumed_runs_save_the_same_bytes(cluster, tmp_path):
     whole = simdist.run(scenario(), tmp_path / "whole", progress=False)
     stopped = simdist.run(scenario(), tmp_path / "cut", on_step=lambda row: row["step"] == 1, progress=False)

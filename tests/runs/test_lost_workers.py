@@ -187,6 +187,7 @@ def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["SIGTERM"])
 @pytest.mark.parametrize(
     "name", ["SIGHUP", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGINT", "SIGTERM"))]
 )

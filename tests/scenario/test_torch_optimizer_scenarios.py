@@ -233,7 +233,7 @@ def test_stacked_is_inline(choice: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cluster")
+@pytest.mark.usefixtures("warm_actors")
 @pytest.mark.parametrize("choice", RUN[:2], ids=str)
 def test_actors_change_no_bit(choice: Any, tmp_path: Path) -> None:
     inline = outcome(choice, {"name": "inline"}, tmp_path / "inline")

@@ -58,7 +58,7 @@ def train_plainly(run):
     return params, sizes
 
 
-@pytest.mark.cover(2)
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("test", ["norm", "inner_product", "augmented"])
 @pytest.mark.parametrize("engine", ["inline", "stacked"])

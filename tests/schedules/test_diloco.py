@@ -134,6 +134,7 @@ def test_it_goes_on_to_the_same_bits(engine: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_actors_have_the_bits_of_one_process(cluster: None) -> None:
     inline = Trained(diloco((4, 1), dtype="float32"))
     for actors in (1, 2, 4):

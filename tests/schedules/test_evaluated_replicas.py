@@ -91,7 +91,7 @@ def test_a_run_that_goes_on_has_the_same_losses(schedule: Any, of: str, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "of"), [(DILOCO, "both"), ("gossip", "each")], ids=["diloco", "gossip"])
-def test_actors_judge_the_same_to_the_bit(schedule: Any, of: str, tmp_path: Path, cluster: None) -> None:
+def test_actors_judge_the_same_to_the_bit(schedule: Any, of: str, tmp_path: Path, warm_actors: None) -> None:
     """Also where one actor holds two replicas, and where other actors go on."""
     changes: dict[str, Any] = {"mesh": {"replicas": 2, "shards": 2}, "checkpoint": {"every": 2}}
     inline = ended(run(scenario(schedule, of, **changes), tmp_path / "inline", progress=False))

@@ -87,7 +87,7 @@ REDUCTIONS = {
 }
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", REDUCTIONS)
 def test_reduces_to_a_simpler_method(case):
     schedule, simpler, settings = REDUCTIONS[case]

@@ -112,6 +112,7 @@ NETWORKS = {
 MODES = {"LSTM": 2, "GRU": 3, "RNN_TANH": 1}
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("still", ["nothing", "weight_hh", "l0", "weight", "x"])
 @pytest.mark.parametrize("name", NETWORKS)

@@ -26,6 +26,7 @@ def spelled(phase: Phase, step: int) -> list[tuple[int, ...]]:
     return list(zip(*(column.tolist() for column in phase.moves(step).messages()), strict=True))
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @every_plan
 @every_op

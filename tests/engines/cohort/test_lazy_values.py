@@ -26,6 +26,7 @@ def two_groups_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lazy, "PIECE_BYTES", 2 * 24 * 24 * 8)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(16)
 @pytest.mark.parametrize("codec", [*CASTS, *CODERS])
 @pytest.mark.parametrize("name", COLLECTIVES)

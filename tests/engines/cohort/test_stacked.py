@@ -112,6 +112,7 @@ CODERS = [
 ]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("codec", CODERS)
 @pytest.mark.parametrize("name", OPS)

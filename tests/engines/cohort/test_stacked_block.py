@@ -73,6 +73,7 @@ CASES = [
 ]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("optimizer", "mesh", "blocks", "grads"), CASES)
 def test_stacked_blocks_agree_with_inline(

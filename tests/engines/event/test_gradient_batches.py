@@ -89,7 +89,7 @@ def test_resume_on_the_other_engine(tmp_path: Path, first: str, second: str) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cluster")
+@pytest.mark.usefixtures("warm_actors")
 def test_stacked_actors_agree_with_inline_and_resume_exactly(tmp_path: Path) -> None:
     engine = {"name": "ray", "actors": 2, "block": "stacked"}
     whole = train(tmp_path / "whole", engine, checkpoint={"every": 1, "keep": 9})

@@ -193,6 +193,7 @@ def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.cover(1)
 @pytest.mark.parametrize(
     ("share", "how"),
     [
@@ -257,6 +258,7 @@ def test_phases_add_up_to_the_step() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["4096"])
 @pytest.mark.parametrize(("replicas", "shards"), [(32, 128), (1, 4096)])
 def test_405_billion_parameters_on_4096_workers_are_planned_in_4_gigabytes(replicas: int, shards: int) -> None:
     """Muon's all-to-all among 4,096 is 17 million messages at once."""

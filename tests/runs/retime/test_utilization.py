@@ -379,6 +379,7 @@ def test_what_never_means_is_said_where_it_stands() -> None:
 # -- the command -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trained(tmp_path / "sweep" / "run")
     irregular = {"schedule": "async_server", "mesh": {"replicas": 3}, "optimizer": {"name": "sgd", "lr": 0.01}}

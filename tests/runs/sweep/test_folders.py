@@ -210,6 +210,7 @@ def test_a_sweep_has_one_writer(call: Call, swept: Path, tmp_path: Path) -> None
     assert re.search(r"swept'.*another process", news)
 
 
+@pytest.mark.slow
 def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from simdist.commands import plan_command
     from simdist.runs.estimate import core

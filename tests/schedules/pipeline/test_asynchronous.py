@@ -77,6 +77,7 @@ def float64_scalars():
     torch.set_default_dtype(torch.float32)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("stash", [True, False])
 @pytest.mark.parametrize(("micros", "tied"), [(1, False), (1, True), (2, True)])

@@ -68,6 +68,7 @@ CASES = [
 ]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "kind", "plan"), CASES)
 def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, monkeypatch: pytest.MonkeyPatch) -> None:

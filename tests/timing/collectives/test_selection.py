@@ -95,6 +95,7 @@ def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
     assert told == pytest.approx(seconds(sample.network, (1, sample.workers), Ring(), op, 12_345), rel=1e-12)
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)

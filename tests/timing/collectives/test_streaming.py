@@ -133,6 +133,7 @@ TOPOLOGIES = {
 MESHES = [(1, 16), (2, 8), (8, 2), (4, 4), (16, 1)]
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("plan", ["ring", "double_binary_tree", "nccl", "nccl(gpu=a100)"])
 @pytest.mark.parametrize(

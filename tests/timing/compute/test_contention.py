@@ -96,6 +96,7 @@ def test_what_nothing_runs_beside_loses_nothing() -> None:
 # -- laws -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.cover(1)
 @pytest.mark.sample(4)
 @each_case
 def test_more_contention_is_never_faster_and_never_slower_than_no_overlap(setup: str, policy: str) -> None:
