@@ -114,7 +114,7 @@ def outcome(case: str, mesh: MeshShape) -> Any:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("case", CASES)
-def test_engines_agree_with_the_judge(case: str, mesh: MeshShape) -> None:
+def test_engines_match_the_dense_reference(case: str, mesh: MeshShape) -> None:
     method, gradient = CASES[case][0], random_gradient()
     expected = outcome(case, mesh)
     got = feed(method, mesh, gradient, steps=STEPS, seed=SEED)
@@ -145,8 +145,8 @@ def test_a_cohort_holds_one_mean_for_all_replicas(case: str) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_judges_tell_the_methods_apart(case: str) -> None:
-    """No two judges of the list say the same, so that none could stand in for another."""
+def test_dense_references_differ_pairwise(case: str) -> None:
+    """Otherwise a method could pass against the wrong reference."""
     mine, mesh = outcome(case, HSDP), HSDP
     for other in CASES:
         if other > case:

@@ -76,7 +76,7 @@ def remembered(fed: Fed, step: int, name: str, mesh: MeshShape) -> Tensor:
 @pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("key", "axis"), [(key, axis) for key, axis in PLACES if CATALOGUE[key].telescopes])
-def test_what_was_sent_and_what_is_remembered_add_up(key: str, axis: str) -> None:
+def test_sent_plus_residual_equals_the_gradient_sum(key: str, axis: str) -> None:
     """Sum of means + mean of memories = sum of mean gradients; EF21 instead: g is the mean of all g_i."""
     stated, mesh, gradient, steps = CATALOGUE[key], AXES[axis], random_gradient(), 4
     fed = random_run(key, axis)
@@ -95,8 +95,8 @@ def test_what_was_sent_and_what_is_remembered_add_up(key: str, axis: str) -> Non
 
 @pytest.mark.sample(14)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
-def test_compression_compresses(key: str, axis: str) -> None:
-    """The law above is not that of methods that send everything: something is remembered, or forgotten."""
+def test_compressed_mean_differs_from_the_exact_mean(key: str, axis: str) -> None:
+    """Otherwise the conservation test above would hold trivially."""
     mesh, gradient, fed = AXES[axis], random_gradient(), random_run(key, axis)
     away = [float((full(fed, 2, name, mesh) - mean_gradient(gradient, name, 3, mesh)).abs().max()) for name in SHAPES]
     assert max(away) > 1e-4
@@ -120,7 +120,7 @@ LOSSLESS: dict[str, tuple[Compression, float]] = {
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("key", LOSSLESS)
-def test_lossless_limits_average_as_usual(key: str, mesh: MeshShape) -> None:
+def test_lossless_settings_match_the_uncompressed_mean(key: str, mesh: MeshShape) -> None:
     method, tolerance = LOSSLESS[key]
     gradient = random_gradient()
     fed, plain = feed(method, mesh, gradient, steps=3), feed(None, mesh, gradient, steps=3)
@@ -148,7 +148,7 @@ NOISY = ("int8", "qsdp(bucket=8)", "natural")
 @pytest.mark.parametrize(
     ("key", "axis"), [(key, axis) for key, axis in PLACES if getattr(CATALOGUE[key].method, "codec", "") not in NOISY]
 )
-def test_equal_workers_are_one_worker_twice(key: str, axis: str) -> None:
+def test_identical_gradients_give_a_mean_independent_of_worker_count(key: str, axis: str) -> None:
     """With the same gradient everywhere, the number of workers does not matter."""
     stated = CATALOGUE[key]
     same = random_gradient()
@@ -166,7 +166,7 @@ def test_equal_workers_are_one_worker_twice(key: str, axis: str) -> None:
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
-def test_zeros_stay_zeros(key: str, axis: str) -> None:
+def test_zero_gradients_give_a_zero_mean_or_the_tie_value(key: str, axis: str) -> None:
     stated = CATALOGUE[key]
     fed = feed_with(stated, axis, random_gradient(0.0), steps=3)
     for worker, values in enumerate(fed.means[-1]):
@@ -181,7 +181,7 @@ def test_zeros_stay_zeros(key: str, axis: str) -> None:
 
 @pytest.mark.sample(5)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
-def test_a_step_without_gradients_does_not_end_communication(key: str, axis: str) -> None:
+def test_compression_recovers_after_zero_gradients(key: str, axis: str) -> None:
     """From factors of zero no power step finds back."""
     gradient = random_gradient()
     fed = feed_with(
@@ -249,7 +249,7 @@ def restored(key: str, engine: str) -> Restored:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
-def test_saving_and_restoring_changes_nothing(key: str, engine: str) -> None:
+def test_restored_state_gives_bitwise_equal_means(key: str, engine: str) -> None:
     one, other = feed(CATALOGUE[key].method, HSDP, random_gradient(), engine, steps=3), restored(key, engine).fed
     for x, y in zip(tensors(one.means[-1][-1]), tensors(other.means[-1][-1]), strict=True):
         assert torch.equal(x, y)
@@ -258,7 +258,7 @@ def test_saving_and_restoring_changes_nothing(key: str, engine: str) -> None:
 @pytest.mark.sample(33)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
-def test_what_is_given_is_not_touched(key: str, engine: str) -> None:
+def test_gradients_and_state_are_not_modified_in_place(key: str, engine: str) -> None:
     run = restored(key, engine)
     assert all(torch.equal(x, copy) for x, copy in run.memories)
     assert all(torch.equal(x, random_gradient()(*place)) for place, x in run.gradients.items())
@@ -273,7 +273,7 @@ def usual_means(key: str, axis: str) -> list[dict[str, Tensor]]:
 @pytest.mark.sample(7)
 @pytest.mark.parametrize("scale", [1e20, 1e-20])
 @pytest.mark.parametrize(("key", "axis"), PLACES)
-def test_huge_and_tiny_gradients_are_compressed_like_others(key: str, axis: str, scale: float) -> None:
+def test_extreme_gradient_scales_give_finite_scaled_means(key: str, axis: str, scale: float) -> None:
     """In float32, whose range squares of these leave. Scales by powers of two, so that rounding is alike."""
     stated = CATALOGUE[key]
     exact = 2.0 ** round(torch.tensor(scale, dtype=torch.float64).log2().item())
@@ -288,7 +288,7 @@ def test_huge_and_tiny_gradients_are_compressed_like_others(key: str, axis: str,
 
 @pytest.mark.sample(11)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
-def test_a_nan_is_seen(key: str, axis: str) -> None:
+def test_nan_propagates_to_the_mean_as_declared(key: str, axis: str) -> None:
     stated, gradient = CATALOGUE[key], random_gradient()
 
     def diverged(name: str, step: int, worker: int) -> Tensor:
@@ -304,7 +304,7 @@ def test_a_nan_is_seen(key: str, axis: str) -> None:
 
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("key", CATALOGUE)
-def test_both_axes_may_differ(key: str) -> None:
+def test_replicas_and_shards_can_use_different_compressors(key: str) -> None:
     """One method over replicas and another over shards: each has its memories, and all members agree."""
     method = CATALOGUE[key].method
     both = Compressions(method, ErrorFeedback(codec="int8"))

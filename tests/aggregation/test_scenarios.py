@@ -43,7 +43,7 @@ def with_set(*texts: str, **changes: Any) -> Scenario:
 # -- keys ------------------------------------------------------------------------------------------------------------
 
 
-def test_set_makes_the_section() -> None:
+def test_set_creates_the_compression_section() -> None:
     found = with_set("compression.replicas.name=powersgd", "compression.replicas.rank=4").compression
     assert (found.replicas.name, found.replicas.rank, found.shards) == ("powersgd", 4, None)
     # in any order
@@ -51,7 +51,7 @@ def test_set_makes_the_section() -> None:
     assert with_set("compression.shards=ef21").compression.shards.name == "ef21"
 
 
-def test_another_method_starts_afresh() -> None:
+def test_changing_the_method_resets_its_settings() -> None:
     section = {"replicas": POWERSGD}
     assert with_set("compression.replicas.rank=3", compression=section).compression.replicas.min_rate == 0.9
     for text in ("compression.replicas.name=demo", "compression.replicas=demo"):
@@ -97,7 +97,7 @@ def test_bad_input_names_the_key(texts: list[str], fragments: list[str]) -> None
         assert fragment in str(refused.value)
 
 
-def test_a_scenario_survives_its_file(tmp_path: Path) -> None:
+def test_scenario_round_trips_through_yaml(tmp_path: Path) -> None:
     section = {
         "replicas": {"name": "demo", "k": 3, "index": "packed", "values": "bf16"},
         "shards": {"name": "error_feedback", "codec": "topk(k=5, values=bf16)", "decay": 0.9, "way_back": "exact"},
@@ -158,7 +158,7 @@ def test_replicas_end_bitwise_equal(key: str, optimizer: dict[str, Any]) -> None
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("key", METHODS)
-def test_what_syncs_replicas_by_itself_is_left_alone(key: str) -> None:
+def test_parameters_synced_by_the_optimizer_are_not_compressed(key: str) -> None:
     """Dion's factors bring matrices together; vectors, which go to AdamW, are compressed."""
     dion = {"name": "orth_dion", "lr": 0.02, "rank": 2}
     memories = {}
@@ -178,7 +178,7 @@ def test_what_syncs_replicas_by_itself_is_left_alone(key: str) -> None:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("key", METHODS)
-def test_an_axis_of_size_one_changes_nothing(key: str) -> None:
+def test_compression_on_an_axis_of_size_one_is_a_no_op(key: str) -> None:
     """So one scenario serves for any mesh."""
     mesh = {"replicas": 1, "shards": 3}
     section = {"compression": {"replicas": METHODS[key]}}
@@ -188,7 +188,7 @@ def test_an_axis_of_size_one_changes_nothing(key: str) -> None:
     assert [o.ops for o in outcomes] == [o.ops for o in plain_outcomes]
 
 
-def test_a_rank_beyond_the_sides_averages_as_usual() -> None:
+def test_powersgd_with_oversized_rank_equals_uncompressed() -> None:
     section = {"compression": {"replicas": {"name": "powersgd", "rank": 50}}}
     _, outcomes, params = train(scenario(**section))
     _, plain_outcomes, plain = train(scenario())
@@ -198,7 +198,7 @@ def test_a_rank_beyond_the_sides_averages_as_usual() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", METHODS)
-def test_training_goes_downhill(key: str) -> None:
+def test_training_reduces_validation_loss(key: str) -> None:
     signs = key == "majority_vote"
     optimizer = {"name": "sgd", "lr": 0.01 if signs else 0.1, "momentum": 0.0}
     if key == "demo":
@@ -216,7 +216,7 @@ def test_training_goes_downhill(key: str) -> None:
 
 
 @pytest.mark.parametrize("schedule", ["every_step", {"name": "diloco", "every": 3, "outer": {"name": "sgd", "lr": 1}}])
-def test_one_of_five_does_no_harm(schedule: Any) -> None:
+def test_krum_tolerates_one_attacker_in_five(schedule: Any) -> None:
     """Neither among gradients nor among replicas that have trained by themselves."""
     section = {
         "mesh": {"replicas": 5},
@@ -249,7 +249,7 @@ def test_one_of_five_does_no_harm(schedule: Any) -> None:
     ],
     ids=["compressed", "robust"],
 )
-def test_ray_gives_the_bits_of_inline(section: dict[str, Any], warm_actors: None) -> None:
+def test_ray_equals_inline(section: dict[str, Any], warm_actors: None) -> None:
     inline, ray = (
         train(scenario(**section, steps=3, engine={"threads": 1, **engine}))
         for engine in ({"name": "inline"}, {"name": "ray", "actors": 2})
@@ -272,7 +272,7 @@ def rows(tmp_path: Path, **changes: Any) -> list[dict[str, Any]]:
     ("method", "part"),
     [("topk", "error"), ("sign", "error"), ("ef21", "estimate"), ("powersgd", "error"), ("majority_vote", "momentum")],
 )
-def test_memories_are_measured(tmp_path: Path, method: str, part: str) -> None:
+def test_diagnostics_log_compressor_state_norm_and_drift(tmp_path: Path, method: str, part: str) -> None:
     section = dict.fromkeys(("replicas", "shards"), METHODS[method])
     found = rows(tmp_path, compression=section)
     for axis in ("replicas", "shards"):
@@ -287,7 +287,7 @@ def test_memories_are_measured(tmp_path: Path, method: str, part: str) -> None:
         assert any(drift > 0 for _, drift in mine)
 
 
-def test_errors_grow_where_little_is_sent(tmp_path: Path) -> None:
+def test_residual_norm_grows_under_top_1_compression(tmp_path: Path) -> None:
     section = {"replicas": {"name": "error_feedback", "codec": "topk(k=1)"}}
     found = rows(tmp_path, compression=section, optimizer={"name": "sgd", "lr": 1e-6})
     norms = [row["replicas_error_norm"] for row in found if row["matrix"] == "matrices.0"]
@@ -295,7 +295,7 @@ def test_errors_grow_where_little_is_sent(tmp_path: Path) -> None:
     assert all(later > 1.1 * earlier for earlier, later in pairwise(norms))
 
 
-def test_delta_decays_when_gradients_end() -> None:
+def test_demo_delta_decays_under_zero_gradients() -> None:
     """What DeMo holds back fades by its decay, and by being sent."""
     gradient = random_gradient()
     method = DeMo(k=2, chunk=8, decay=0.9, values="fp64")

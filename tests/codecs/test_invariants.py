@@ -30,12 +30,12 @@ def codec(case: tuple[Codec, Stated]) -> Codec:
     return case[0]
 
 
-def test_every_registered_codec_is_under_law() -> None:
+def test_every_registered_codec_is_in_the_catalogue() -> None:
     missing = set(codecs.names()) - {text.partition("(")[0] for text in CASES}
     assert not missing, f"tests/codecs/catalogue.py: add a line for {missing}"
 
 
-def test_labels_lead_back_to_the_codec(codec: Codec) -> None:
+def test_label_parses_back_to_the_codec(codec: Codec) -> None:
     assert codec_named(codec.label) == codec
     assert codecs.get(codec.name) is type(codec)
 
@@ -68,7 +68,7 @@ def test_messages_keep_their_shape_and_dtype(codec: Codec, dtype: torch.dtype) -
 
 @pytest.mark.sample(17)
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_many_messages_are_encoded_as_each_by_itself(codec: Codec, dtype: torch.dtype) -> None:
+def test_batched_encoding_equals_per_message_encoding(codec: Codec, dtype: torch.dtype) -> None:
     for length in (1, 7, 45):
         x = spread(2, 3, length, dtype=dtype) * torch.tensor([1.0, 1e3, 1e-3], dtype=dtype)[:, None]
         # also where the messages lie in between each other
@@ -80,7 +80,7 @@ def test_many_messages_are_encoded_as_each_by_itself(codec: Codec, dtype: torch.
                     assert torch.equal(together[r, f], alone)
 
 
-def test_noise_may_be_the_same_for_several_messages(codec: Codec) -> None:
+def test_noise_broadcasts_across_messages(codec: Codec) -> None:
     """Groups of an axis draw the same noise: it has size one where they are counted."""
     x = spread(2, 3, 20)
 
@@ -91,7 +91,7 @@ def test_noise_may_be_the_same_for_several_messages(codec: Codec) -> None:
     assert torch.equal(codec.round_trip(x, begin)[1], codec.round_trip(x[1], seeded()))
 
 
-def test_the_same_noise_gives_the_same_bits(codec: Codec) -> None:
+def test_round_trip_is_deterministic_given_the_seed(codec: Codec) -> None:
     x = spread(3, 50)
     assert torch.equal(codec.round_trip(x, seeded(4)), codec.round_trip(x, seeded(4)))
     if codec.random == "no":
@@ -99,7 +99,7 @@ def test_the_same_noise_gives_the_same_bits(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_zeros_arrive_as_zeros(case: tuple[Codec, Stated], dtype: torch.dtype) -> None:
+def test_zeros_are_preserved_as_declared(case: tuple[Codec, Stated], dtype: torch.dtype) -> None:
     codec, stated = case
     for length in (1, 6, 40):
         assert not codec.round_trip(torch.zeros(2, length, dtype=dtype), seeded()).any()
@@ -112,7 +112,9 @@ def test_zeros_arrive_as_zeros(case: tuple[Codec, Stated], dtype: torch.dtype) -
 @pytest.mark.sample(36)
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_a_diverged_number_is_still_seen(case: tuple[Codec, Stated], bad: float, dtype: torch.dtype) -> None:
+def test_non_finite_values_propagate_only_to_their_message(
+    case: tuple[Codec, Stated], bad: float, dtype: torch.dtype
+) -> None:
     codec, stated = case
     if math.isinf(bad) and not stated.keeps_infinity:
         return  # tests/codecs/test_casts.py: fp16 saturates
@@ -124,7 +126,7 @@ def test_a_diverged_number_is_still_seen(case: tuple[Codec, Stated], bad: float,
             assert seen.tolist() == [False, True, False]
 
 
-def test_the_original_is_not_written_to(codec: Codec) -> None:
+def test_input_is_not_modified_in_place(codec: Codec) -> None:
     x = spread(2, 40)
     before, version = x.clone(), x._version
     codec.round_trip(x, seeded())
@@ -133,13 +135,13 @@ def test_the_original_is_not_written_to(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_powers_of_two_pass_through(codec: Codec, dtype: torch.dtype) -> None:
+def test_round_trip_commutes_with_power_of_two_scaling(codec: Codec, dtype: torch.dtype) -> None:
     x = spread(2, 30, dtype=dtype)
     for factor in (2.0**-5, 2.0**7):
         assert torch.equal(codec.round_trip(factor * x, seeded()), factor * codec.round_trip(x, seeded()))
 
 
-def test_signs_pass_through_where_rounding_has_no_preference(codec: Codec) -> None:
+def test_round_trip_commutes_with_negation_unless_stochastic(codec: Codec) -> None:
     if codec.random == "own":
         return  # noise rounds up, not away from zero
     x = spread(2, 30)
@@ -147,7 +149,7 @@ def test_signs_pass_through_where_rounding_has_no_preference(codec: Codec) -> No
 
 
 @pytest.mark.sample(26)
-def test_the_error_is_as_small_as_stated(case: tuple[Codec, Stated]) -> None:
+def test_error_satisfies_the_declared_contraction_bound(case: tuple[Codec, Stated]) -> None:
     """What error feedback needs, on average over the noise."""
     codec, stated = case
     if stated.contraction is None:
@@ -162,7 +164,7 @@ def test_the_error_is_as_small_as_stated(case: tuple[Codec, Stated]) -> None:
             assert (errors <= energy * (1 + 1e-6)).all()
 
 
-def test_the_mean_over_the_noise_is_the_message(case: tuple[Codec, Stated]) -> None:
+def test_unbiased_codecs_equal_the_input_in_expectation(case: tuple[Codec, Stated]) -> None:
     codec, stated = case
     if not stated.unbiased:
         return
@@ -175,7 +177,7 @@ def test_the_mean_over_the_noise_is_the_message(case: tuple[Codec, Stated]) -> N
 
 
 @pytest.mark.sample(6)
-def test_biased_codecs_do_not_say_otherwise(case: tuple[Codec, Stated]) -> None:
+def test_codecs_declared_biased_have_measurable_bias(case: tuple[Codec, Stated]) -> None:
     """The law above would see it: its message is not on the lattice of those that round to the nearest."""
     codec, stated = case
     message = torch.tensor([3.0, -1.3, 0.07, 0.4, -2.2, 0.0, 1.0], dtype=torch.float64)
@@ -183,7 +185,7 @@ def test_biased_codecs_do_not_say_otherwise(case: tuple[Codec, Stated]) -> None:
     assert stated.unbiased or stated.whole or missed > 1e-6
 
 
-def test_what_keeps_everything_loses_nothing(case: tuple[Codec, Stated]) -> None:
+def test_lossless_codecs_round_trip_exactly(case: tuple[Codec, Stated]) -> None:
     codec, stated = case
     for length in (1, 8, 45):
         x = spread(2, length)
@@ -212,7 +214,7 @@ def test_what_keeps_everything_loses_nothing(case: tuple[Codec, Stated]) -> None
         ("sign(scale=2)", "unknown setting 'scale'"),
     ],
 )
-def test_bad_settings_are_refused(text: str, match: str) -> None:
+def test_invalid_settings_are_rejected(text: str, match: str) -> None:
     with pytest.raises(InputError, match=match):
         codec_named(text)
 
@@ -232,7 +234,7 @@ class AboveTheMean(Codec):
         return torch.zeros(*values.shape[:-1], length, dtype=dtype).scatter(-1, places, values.to(dtype))
 
 
-def test_a_size_that_depends_on_the_data_is_refused() -> None:
+def test_data_dependent_payload_size_is_rejected() -> None:
     """Engines encode other messages together, and booked other bytes for one run."""
     codec = AboveTheMean()
     codec.round_trip(torch.tensor([[1.0, 1.0, 1.0, 9.0], [2.0, 2.0, 2.0, 9.0]]))

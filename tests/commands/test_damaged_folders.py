@@ -96,7 +96,7 @@ def answers(call: Call, folder: Path, what: object) -> list[str]:
 )
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*host_bandwidth_")  # a huge rate is valid, and draws a warning
-def test_no_wrong_value_of_any_key_makes_a_reading_command_fail(call: Call, folder: Path, name: str) -> None:
+def test_invalid_values_do_not_crash_retime_or_report(call: Call, folder: Path, name: str) -> None:
     file = folder / name
     read: Callable[[str], Any] = json.loads if file.suffix == ".json" else lambda text: parse_yaml(text, "a test")
     write: Callable[[Any], str] = json.dumps if file.suffix == ".json" else dump_yaml
@@ -130,7 +130,7 @@ TYPES = [(name, key, value) for name, key, value in [
 
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "key", "value"), TYPES)
-def test_what_is_wrong_is_named_by_file_and_key(call: Call, folder: Path, name: str, key: str, value: Any) -> None:
+def test_invalid_value_error_names_the_file_and_key(call: Call, folder: Path, name: str, key: str, value: Any) -> None:
     file = folder / name
     # JSON is YAML, too
     file.write_text(json.dumps({**parse_yaml(file.read_text(), "a test"), key: value}))
@@ -161,7 +161,7 @@ TABLES: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("how", TABLES)
-def test_tables_of_steps_that_say_something_else_are_refused(call: Call, folder: Path, how: str) -> None:
+def test_malformed_steps_table_is_rejected(call: Call, folder: Path, how: str) -> None:
     file = folder / "steps.parquet"
     pq.write_table(TABLES[how](pq.read_table(file)), file)
     status, message = call("report", str(folder))
@@ -173,7 +173,7 @@ def test_tables_of_steps_that_say_something_else_are_refused(call: Call, folder:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["steps.parquet", "summary.json", "scenario.yaml", "program.json"])
 @pytest.mark.parametrize("how", ["gone", "empty", "binary", "a folder", "nested too deep"])
-def test_files_that_are_none_are_refused(call: Call, folder: Path, name: str, how: str) -> None:
+def test_missing_or_unreadable_files_are_rejected(call: Call, folder: Path, name: str, how: str) -> None:
     file = folder / name
     file.unlink()
     if how == "a folder":
@@ -184,7 +184,7 @@ def test_files_that_are_none_are_refused(call: Call, folder: Path, name: str, ho
 
 
 @pytest.mark.parametrize("edit", [lambda text: text.replace("1Mbit/s", "2Mbit/s"), lambda text: text[: len(text) // 2]])
-def test_a_scenario_that_was_changed_since_is_not_priced(call: Call, folder: Path, edit: Callable[[str], str]) -> None:
+def test_retime_rejects_a_scenario_edited_after_the_run(call: Call, folder: Path, edit: Callable[[str], str]) -> None:
     file = folder / "scenario.yaml"
     text = edit(file.read_text())
     file.write_text(text[: text.rindex("\n") + 1])
@@ -195,14 +195,14 @@ def test_a_scenario_that_was_changed_since_is_not_priced(call: Call, folder: Pat
     assert "changed after" in message
 
 
-def test_comments_and_the_order_of_keys_are_no_change(call: Call, folder: Path) -> None:
+def test_scenario_hash_ignores_comments_and_key_order(call: Call, folder: Path) -> None:
     file = folder / "scenario.yaml"
     data = parse_yaml(file.read_text(), "a test")
     file.write_text("# mine\n" + dump_yaml(dict(reversed(data.items()))))
     assert answers(call, folder, "reordered") == []
 
 
-def test_folders_of_earlier_versions_have_no_hash_and_are_read(call: Call, folder: Path) -> None:
+def test_folders_without_a_scenario_hash_are_accepted(call: Call, folder: Path) -> None:
     environment = json.loads((folder / "environment.json").read_text())
     del environment["scenario_sha256"]
     (folder / "environment.json").write_text(json.dumps(environment))

@@ -33,7 +33,7 @@ def on_cpu(on_device):
 
 @pytest.mark.exhaustive(keep=["-inline$", *(f"^{name}-" for name in STACKED)])
 @pytest.mark.parametrize(("name", "engine"), CASES)
-def test_a_method_trains_and_resumes(on_device, on_cpu, tmp_path, name, engine):
+def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, name, engine):
     whole = on_device(train, METHODS[name], tmp_path / "run", name=engine)
     whole.assert_close(on_cpu(name))
     assert on_device(resume, tmp_path / "run") == whole
@@ -55,7 +55,7 @@ def test_a_run_resumes_on_another_mesh(on_device, tmp_path, name):
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_the_codec_of_the_guide_draws_as_on_the_cpu(on_device, tmp_path, engine):
+def test_stochastic_codec_from_the_guide_matches_cpu(on_device, tmp_path, engine):
     [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(Codec)" in block.text]
     (tmp_path / "guide.py").write_text(block.text)
     changes = {"wire": {"grads": f"{tmp_path / 'guide.py'}:Unbiased"}}

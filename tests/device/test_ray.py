@@ -56,7 +56,7 @@ def test_new_stacked_actors_resume_a_torch_optimizer(on_device, on_driver, tmp_p
     keep=["inspected", "optimizer (orth_dion|muon),", "schedule (streaming_diloco|scaffold|pipeline)$"]
 )
 @pytest.mark.parametrize("name", sorted(CASES, key=lambda name: not is_uniform(CASES[name])))
-def test_a_method_trains_and_resumes_with_the_bits_of_inline(on_device, on_driver, tmp_path, name):
+def test_ray_equals_inline_and_resumes_exactly(on_device, on_driver, tmp_path, name):
     inline = on_device(train, CASES[name])
     assert on_driver(train, CASES[name], tmp_path / "run", **ON_RAY) == inline
     assert on_driver(resume, tmp_path / "run") == inline

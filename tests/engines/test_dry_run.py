@@ -23,7 +23,7 @@ from tests.optimizers.catalogue import CASES
 
 MESHES = [(1, 4), (4, 1), (2, 2)]
 CPU = torch.device("cpu")
-#: all but the rule whose rank follows values in a few steps: see test_an_adaptive_rank_is_planned_as_it_starts
+#: all but the rule whose rank follows values in a few steps: see test_ops_at_the_initial_rank_match_a_real_run
 RULES = [case for case in CASES if case.id != "ada_orth_dion"]
 
 
@@ -68,7 +68,7 @@ def turns(count: int) -> list[tuple[int, tuple[int, int]]]:
 @pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(RULES)))
-def test_every_rule_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
+def test_optimizer_ops_match_a_real_run(number: int, mesh: tuple[int, int]) -> None:
     check(scenario(mesh, optimizer=RULES[number].rule))
 
 
@@ -78,7 +78,7 @@ METHODS = list(COMPRESSIONS)
 @pytest.mark.cover(1)
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "mesh"), turns(len(METHODS)))
-def test_every_compression_asks_for_the_same_as_in_a_run(number: int, mesh: tuple[int, int]) -> None:
+def test_compression_ops_match_a_real_run(number: int, mesh: tuple[int, int]) -> None:
     method = COMPRESSIONS[METHODS[number]].method
     axes = [axis for axis in ("replicas", "shards") if axis in method.axes]
     check(scenario(mesh, compression=CompressionSettings(**dict.fromkeys(axes, method))))
@@ -88,7 +88,7 @@ def test_every_compression_asks_for_the_same_as_in_a_run(number: int, mesh: tupl
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", CODECS)
-def test_every_codec_has_the_same_payloads_as_in_a_run(name: str, mesh: tuple[int, int]) -> None:
+def test_codec_payloads_match_a_real_run(name: str, mesh: tuple[int, int]) -> None:
     wire = WireSettings(params=name, grads=name, factors=name)
     check(scenario(mesh, wire=wire, optimizer=OrthDion(lr=0.1, rank=2)), steps=1)
 
@@ -103,12 +103,12 @@ def test_every_codec_has_the_same_payloads_as_in_a_run(name: str, mesh: tuple[in
     ],
     ids=["active", "padded", "v2"],
 )
-def test_an_adaptive_rank_is_planned_as_it_starts(rule: Rule) -> None:
+def test_ops_at_the_initial_rank_match_a_real_run(rule: Rule) -> None:
     check(scenario((2, 2), optimizer=rule), steps=3)
 
 
 @pytest.mark.slow
-def test_an_adaptive_rank_stays_though_values_would_change_it() -> None:
+def test_adaptive_rank_stays_fixed_in_a_dry_run() -> None:
     free = AdaOrthDion(lr=0.1, rank=3, rank_min=1, rank_multiple=1, step_up=1)
     planned, _ = steps_of(scenario((1, 4), optimizer=free), META, 3)
     run, _ = steps_of(scenario((1, 4), optimizer=free), CPU, 3)
@@ -128,12 +128,12 @@ def without_growth(ops: StepOps) -> list[tuple[Any, ...]]:
     ]
 
 
-def test_periodic_rules_keep_their_period() -> None:
+def test_periodic_optimizers_keep_their_period() -> None:
     planned, _ = steps_of(scenario((1, 4), optimizer=MuonBP(lr=0.1, period=3)), META, 4)
     assert planned[0] == planned[3] != planned[1] == planned[2]
 
 
-def test_nothing_is_allocated_or_drawn() -> None:
+def test_meta_random_mode_returns_meta_tensors_for_keyed_streams() -> None:
     with meta_random_mode():
         huge = normal((10**6, 10**7), 0, "huge")
         noise = torch.rand((10**7, 10**6), generator=stream(0, "noise"))
@@ -145,7 +145,7 @@ def test_nothing_is_allocated_or_drawn() -> None:
     assert normal((2,), 0, "small").device == CPU
 
 
-def test_the_worker_that_stands_for_all_knows_how_many_there_are() -> None:
+def test_meta_worker_reports_the_full_mesh_size() -> None:
     worker = make_meta_worker(MeshSettings(replicas=3, shards=5).shape, 0, 0)
     assert (worker.count, worker.mesh.replicas.size, worker.mesh.shards.size) == (15, 3, 5)
     assert worker.mesh.shards.share(torch.empty(20, 2, device=META), -2).shape == (4, 2)

@@ -158,7 +158,7 @@ def test_the_ledger_of_a_reduction_equals_the_closed_form(use, train):
 
 
 @pytest.mark.parametrize("use", ["gossip", "pipeline"])
-def test_a_message_takes_its_encoded_bytes_and_their_count(use, train):
+def test_message_bytes_are_payload_plus_size_header(use, train):
     ENCODED.clear()
     ledger = train(**USES[use](f"{__name__}:Spy")).ledger
     assert sorted(ledger[ledger.op == "send"].sent_bytes_total) == sorted(4 + size for _, size in ENCODED)
@@ -234,7 +234,7 @@ class Halved(VariableLengthCodec):
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("use", ["ddp", "hsdp", "hsdp_error_feedback", "streaming_diloco", "pipeline"])
-def test_a_plan_with_the_true_ratio_has_the_bytes_and_times_of_the_run(use, train):
+def test_dry_run_with_the_true_ratio_matches_run_bytes_and_time(use, train):
     run = train(**USES[use](f"{__name__}:Halved(expected_ratio=2)"))
     estimate = plan(run.scenario)
     assert estimate.ledger.sha256() == run.summary["ledger_sha256"]
@@ -251,7 +251,7 @@ def test_a_plan_with_the_true_ratio_has_the_bytes_and_times_of_the_run(use, trai
         ({"schedule": {"name": "fedzip", "every": 2}}, "wire.outer"),
     ],
 )
-def test_a_plan_asks_for_the_expected_ratio(changes, key):
+def test_dry_run_requires_expected_ratio(changes, key):
     with pytest.raises(InputError, match=f"{key}.*expected_ratio"):
         plan(configure(**changes))
 

@@ -52,7 +52,7 @@ def built(name: str) -> Task:
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("engine", "mesh"), [("stacked", (2, 1)), ("inline", (1, 2))], ids=str)
 @pytest.mark.parametrize("name", LAYERS)
-def test_a_layer_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int, int], engine: str) -> None:
+def test_layer_training_matches_a_plain_loop(name: str, mesh: tuple[int, int], engine: str) -> None:
     chosen, task = scenario(name, mesh, engine), built(name)
     params, losses, _ = plain_loop(chosen, task)
     with build_engine(chosen, build_job(chosen, task)) as running:
@@ -66,7 +66,7 @@ def test_a_layer_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int
 
 
 @pytest.mark.parametrize("name", LAYERS)
-def test_its_weights_have_the_roles_of_their_use(name: str) -> None:
+def test_layer_parameters_get_the_expected_roles(name: str) -> None:
     task = built(name)
     found = {spec.name: spec.role for unit in task.units for spec in unit.params}
     wanted = LAYERS[name].roles
@@ -84,7 +84,7 @@ def test_its_weights_have_the_roles_of_their_use(name: str) -> None:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name in WRITTEN_OUT)) for name in LAYERS]
 )
-def test_its_flops_are_the_same_on_shapes_and_nothing_is_unknown(name: str) -> None:
+def test_layer_flops_are_fully_counted_and_equal_on_meta(name: str) -> None:
     chosen, task = scenario(name, (1, 2)), built(name)
     if name == "BatchNorm1d, cumulative":
         with pytest.raises(InputError, match=r"tensor values.*plan"):

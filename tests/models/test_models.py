@@ -86,7 +86,7 @@ def close(one: dict[str, Tensor], other: dict[str, Tensor], tolerance: float = 1
 @pytest.mark.slow
 @pytest.mark.cover(1)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
-def test_parameters_after_some_steps_are_a_plain_loops(name: str, mesh: tuple[int, int]) -> None:
+def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None:
     ours = run(name, mesh)
     params, losses, _ = plain_loop(ours.scenario, ours.task)
     close(ours.params, params)
@@ -96,7 +96,7 @@ def test_parameters_after_some_steps_are_a_plain_loops(name: str, mesh: tuple[in
 
 
 @pytest.mark.sample(2)
-def test_the_model_is_judged_in_eval_mode_with_the_first_workers_buffers(name: str) -> None:
+def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> None:
     ours = run(name, (4, 1))
     shared = ours.task
     assert isinstance(shared, ModuleTask)
@@ -113,7 +113,7 @@ def test_the_model_is_judged_in_eval_mode_with_the_first_workers_buffers(name: s
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
-def test_stacked_workers_train_the_same(name: str, mesh: tuple[int, int]) -> None:
+def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     """Each worker's loss is differentiated by itself: what one engine adds up the other does, to rounding."""
     one, other = run(name, mesh), run(name, mesh, "stacked")
     close(one.params, other.params, 1e-9)
@@ -124,12 +124,12 @@ def test_stacked_workers_train_the_same(name: str, mesh: tuple[int, int]) -> Non
 
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.slow
-def test_two_ray_actors_give_the_same_bits() -> None:
+def test_ray_equals_inline() -> None:
     give_the_same_bits([model.scenario((2, 2)) for model in MODELS.values()], [range(2), range(2, 4)])
 
 
 @pytest.mark.slow
-def test_bytes_are_those_of_fsdp2(name: str) -> None:
+def test_bytes_match_fsdp2(name: str) -> None:
     """Other meshes, and real processes: test_real_fsdp.py."""
     ours = run(name, (2, 2))
     with fake_processes(ours.scenario.workers):
@@ -138,7 +138,7 @@ def test_bytes_are_those_of_fsdp2(name: str) -> None:
 
 
 @pytest.mark.sample(1)
-def test_bytes_are_those_of_ddp(name: str) -> None:
+def test_bytes_match_ddp(name: str) -> None:
     """DDP cuts its buckets by size; buffers are sent for each number format. Together they hold the same."""
 
     def by_kind(seen: list[Seen]) -> Counter[str]:
@@ -154,13 +154,13 @@ def test_bytes_are_those_of_ddp(name: str) -> None:
     assert by_kind(theirs.steps[-1]) == by_kind(ours.seen)
 
 
-def test_flops_are_the_closed_form(name: str, model: Model) -> None:
+def test_flops_match_the_closed_form(name: str, model: Model) -> None:
     assert sum(unit.forward_flops for unit in task(name).units) == model.forward_flops(BATCH)
     assert not [note for note in task(name).notes if "not counted" in note]
 
 
 @pytest.mark.slow
-def test_a_plan_has_the_flops_and_bytes_of_the_run(name: str, model: Model) -> None:
+def test_dry_run_matches_run_flops_and_bytes(name: str, model: Model) -> None:
     planned = plan(model.scenario((2, 2)))
     ours = run(name, (2, 2))
     flops = {unit.name: (unit.forward_flops, unit.backward_flops) for unit in ours.task.units}
@@ -171,20 +171,20 @@ def test_a_plan_has_the_flops_and_bytes_of_the_run(name: str, model: Model) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, model in MODELS.items() if model.changing])
-def test_a_plan_holds_the_buffers_of_the_run(name: str) -> None:
+def test_dry_run_matches_run_buffer_shapes(name: str) -> None:
     scenario = MODELS[name].scenario((2, 2))
     planned = scenario.workload.build(scenario.seed, scenario.torch_dtype, torch.device("meta"))
     ours = task(name)
     assert {key: x.shape for key, x in planned.buffers().items()} == {key: x.shape for key, x in ours.buffers().items()}
 
 
-def test_roles_are_what_the_references_would_be_told(name: str, model: Model) -> None:
+def test_parameters_get_the_expected_roles(name: str, model: Model) -> None:
     specs = [spec for unit in task(name).units for spec in unit.params]
     assert {spec.name: spec.role for spec in specs if spec.role != "vector"} == model.roles
 
 
 @pytest.mark.slow
-def test_muon_trains_them_too(name: str, model: Model) -> None:
+def test_muon_training_matches_across_engines_and_meshes(name: str, model: Model) -> None:
     """Kernels flattened, experts one by one: stacked and inline agree, whatever the mesh."""
     rule = {"name": "muon", "lr": 0.02, "weight_decay": 0.1}
     one, other = (

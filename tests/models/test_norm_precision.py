@@ -53,7 +53,7 @@ def train(chosen):
 @pytest.mark.parametrize(
     ("dtype", "param_dtype"), [("float32", "bfloat16"), ("float32", "float16"), ("float64", "bfloat16")]
 )
-def test_training_is_close_to_full_precision_and_keeps_the_statistics_in_it(model, dtype, param_dtype):
+def test_mixed_precision_is_close_to_full_and_keeps_buffer_dtypes(model, dtype, param_dtype):
     workload = ModuleWorkload(model=model, loss="torch.nn.functional:cross_entropy", dataset=make_data, batch=4)
     common = {"workload": workload, "dtype": dtype, "optimizer": {"name": "sgd", "lr": 0.05}, "steps": 2}
     mixed = scenario((1, 2), precision={"param_dtype": param_dtype}, **common)

@@ -60,12 +60,12 @@ def as_the_plain_loop(model: str, mesh: tuple[int, int], **changes: Any) -> None
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(2, 1), (1, 2)], ids=str)
 @pytest.mark.parametrize("name", MODELS)
-def test_a_model_is_trained_as_a_plain_loop_trains_it(name: str, mesh: tuple[int, int]) -> None:
+def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None:
     as_the_plain_loop(f"model{list(MODELS).index(name)}", mesh)
 
 
 @pytest.mark.slow
-def test_a_loss_may_look_at_the_weights_and_have_a_criterion_of_its_own() -> None:
+def test_loss_with_weight_penalty_and_criterion_matches_a_plain_loop() -> None:
     # one worker, as the plain loop has a module for each, and the loss looks at one
     as_the_plain_loop("model0", (1, 1), loss=f"{FILE}:penalised")
 
@@ -82,6 +82,6 @@ def test_a_loss_may_look_at_the_weights_and_have_a_criterion_of_its_own() -> Non
     ],
     ids=str,
 )
-def test_what_would_be_trained_otherwise_is_refused(changes: dict[str, str], message: str) -> None:
+def test_unsupported_models_are_rejected(changes: dict[str, str], message: str) -> None:
     with pytest.raises(InputError, match=message):
         build_task(scenario(**changes))

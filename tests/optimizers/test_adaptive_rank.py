@@ -139,7 +139,7 @@ def traces(outcome: Outcome) -> dict[str, list[int]]:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("name", RULES)
-def test_agrees_with_the_dense_judge(mesh: MeshShape, name: str) -> None:
+def test_update_matches_the_dense_reference(mesh: MeshShape, name: str) -> None:
     rule = RULES[name]
     histories = {p.name: expected(rule, p, mesh) for p in PARAMETERS}
     # the laws of test_invariants.py hold both drivers to the same; here one is enough for most variants
@@ -178,14 +178,14 @@ def check_ranks(driver: Driver, state: Any, first: Any, stack: Stack, histories:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", RULES)
-def test_logged_ranks_are_those_of_the_judge(name: str) -> None:
+def test_logged_ranks_match_the_dense_reference(name: str) -> None:
     mesh, rule = MeshShape(2, 2), RULES[name]
     outcome = train(Cohort(), mesh, rule, PARAMETERS, gradient, steps=STEPS, measure=True)
     histories = {p.name: expected(rule, p, mesh) for p in PARAMETERS}
     assert traces(outcome) == {name: history.ranks for name, history in histories.items()}
 
 
-def test_the_judges_ranks_rise_and_fall_and_differ_within_a_stack() -> None:
+def test_reference_ranks_rise_fall_and_differ_within_a_stack() -> None:
     """Else the test above would not say much."""
     for name, rule in RULES.items():
         ranks = {p.name: expected(rule, p, MeshShape(1, 4)).ranks for p in PARAMETERS}
@@ -195,8 +195,8 @@ def test_the_judges_ranks_rise_and_fall_and_differ_within_a_stack() -> None:
         assert any(len({ranks[p][t] for p in "abc"}) > 1 for t in range(STEPS)), name
 
 
-def test_version_three_follows_persistence_and_its_limit() -> None:
-    """The judged runs are not those in which every share is the same, nor those in which the limit never holds."""
+def test_v3_reference_exercises_per_mode_betas_and_buffer_limit() -> None:
+    """Otherwise the comparison with the dense reference would not cover these features."""
     shares = torch.cat([torch.cat(expected(RULES["adadion_v3"], p, MESHES[0]).betas) for p in PARAMETERS])
     assert shares.std() > 0.01
     with_limit = expected(RULES["limited"], PARAMETERS[0], MESHES[0]).x
@@ -217,7 +217,7 @@ FIXED: list[tuple[AdaptiveRankOptimizer, Rule]] = [
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize(("adaptive", "fixed"), FIXED, ids=["orth_dion", "dion"])
-def test_a_huge_gamma_is_the_fixed_rank_rule(
+def test_huge_gamma_equals_the_fixed_rank_optimizer(
     driver: Driver, mesh: MeshShape, adaptive: AdaptiveRankOptimizer, fixed: Rule
 ) -> None:
     """The same numbers and the same bytes, to the last bit."""
@@ -228,7 +228,7 @@ def test_a_huge_gamma_is_the_fixed_rank_rule(
     assert one.flops == other.flops
 
 
-def test_a_huge_gamma_ends_at_the_cap_by_allowed_steps() -> None:
+def test_huge_gamma_raises_rank_to_the_cap_by_step_up() -> None:
     rule = AdaOrthDion(lr=0.1, rank=2, gamma=1e9, rank_multiple=1, rank_min=1, step_up=2, rank_max_fraction=0.7)
     outcome = train(Coroutines(), MeshShape(1, 2), rule, PARAMETERS, gradient, measure=True)
     assert traces(outcome) == {name: [2, 4, 6, 7, 7] for name in "abc"} | {"d": [2, 4, 5, 5, 5]}
@@ -238,7 +238,9 @@ def test_a_huge_gamma_ends_at_the_cap_by_allowed_steps() -> None:
 @pytest.mark.parametrize("rule", [AdaOrthDion, AdaDionV1, AdaDionV2, AdaDionV3], ids=lambda r: r.__name__)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("count", [1, 3])
-def test_equal_singular_values_are_counted(rule: type[AdaptiveRankOptimizer], mesh: MeshShape, count: int) -> None:
+def test_effective_rank_counts_equal_singular_values(
+    rule: type[AdaptiveRankOptimizer], mesh: MeshShape, count: int
+) -> None:
     """M with k equal singular values has effective rank k, and the rank goes there with gamma 1."""
     u, v = (torch.linalg.qr(normal((side, count), 0, f"factor{side}"))[0] for side in (13, 9))
     more = {"quality_control": False} if rule is AdaDionV1 else {}

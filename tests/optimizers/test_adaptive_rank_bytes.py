@@ -121,7 +121,7 @@ def test_both_wire_forms_give_the_same_values(name: str) -> None:
     ],
     ids=str,
 )
-def test_every_right_factor_leaves_padding_out(settings: dict[str, Any]) -> None:
+def test_right_factors_ignore_padding_columns(settings: dict[str, Any]) -> None:
     active, padded = (
         train(
             Cohort(),
@@ -143,7 +143,7 @@ def test_every_right_factor_leaves_padding_out(settings: dict[str, Any]) -> None
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["gram", "unlimited"])
 @pytest.mark.parametrize("left_factor", ["rcqr", "cqr"])
-def test_every_left_factor_leaves_padding_out(name: str, left_factor: str) -> None:
+def test_left_factors_ignore_padding_columns(name: str, left_factor: str) -> None:
     """As many columns of zeros as there are, U Vbar^T is Householder's; V3 pairs modes whatever their signs."""
     # one step of warm-up: cqr's own path is taken too
     other = RULES[name].model_copy(update={"left_factor": left_factor, "wire_form": "pad_to_cap", "cqr_warmup": 1})
@@ -157,7 +157,7 @@ def test_every_left_factor_leaves_padding_out(name: str, left_factor: str) -> No
 
 
 @pytest.mark.parametrize("name", ["gram", "adadion_v2", "unlimited"])
-def test_own_buffers_have_the_same_mean(name: str) -> None:
+def test_cleared_own_changes_buffers_but_not_parameters(name: str) -> None:
     """What compressed replicas clear of their own is, on average, what they clear of the average."""
     rule = RULES[name].model_copy(update={"replica_sync": "factors"})
     own = rule.model_copy(update={"cleared": "own"})
@@ -167,7 +167,7 @@ def test_own_buffers_have_the_same_mean(name: str) -> None:
     assert (one.states[0].buffer - two.states[0].buffer).norm() > 0.01
 
 
-def test_padding_to_the_cap_saves_nothing_and_active_columns_do() -> None:
+def test_active_wire_form_sends_fewer_bytes_than_pad_to_cap() -> None:
     """V2's FSDP path at its defaults but for the size: a first rank of a quarter, a cap of 0.7."""
 
     def run(wire_form: str) -> Outcome:
@@ -193,7 +193,7 @@ def test_replicas_exchange_factors_where_they_are_smaller_at_the_cap() -> None:
     assert not AdaDionV3(lr=0.1).syncs_replicas((2, 1000), mesh), "a cap that is the whole matrix"
 
 
-def test_first_ranks_and_either_way_of_giving_them() -> None:
+def test_initial_rank_follows_rank_or_rank_fraction() -> None:
     assert AdaOrthDion(lr=0.1).low_rank((30, 40)) == 8, "a quarter, rounded up"
     assert AdaOrthDion(lr=0.1, rank=64).low_rank((30, 40)) == 21, "cut to r_cap"
     assert AdaDionV1(lr=0.1).low_rank((300, 400)) == 64
@@ -206,12 +206,12 @@ def test_first_ranks_and_either_way_of_giving_them() -> None:
     assert stacks(AdaDionV1(lr=0.1), PARAMETERS, MeshShape(1, 2)), "a first rank above the matrix is cut, not refused"
 
 
-def test_the_oracle_of_orth_dion_is_refused() -> None:
+def test_exact_svd_right_factor_is_rejected() -> None:
     with pytest.raises((ValueError, InputError), match=r"exact_svd.*right_factor=qr_pos"):
         AdaOrthDion(lr=0.1, right_factor="exact_svd")
 
 
-def test_random_gradients_reach_the_default_ranks() -> None:
+def test_default_rank_controller_matches_the_dense_reference() -> None:
     """With nothing scaled down: V2's constants against the judge's, and a cap that is no multiple of eight."""
     parameters = [Parameter("a", (90, 100))]
     random = random_gradient(parameters)

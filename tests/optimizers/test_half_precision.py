@@ -45,7 +45,7 @@ def near_single_precision(engine: str, **changes: Any) -> None:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("rule", sorted(optimizers.names()))
-def test_every_rule_trains_in_bfloat16(rule: str, engine: str) -> None:
+def test_every_optimizer_trains_in_bfloat16(rule: str, engine: str) -> None:
     near_single_precision(engine, optimizer={"name": rule, "lr": 0.02, **NEEDS.get(rule, {})})
 
 
@@ -59,5 +59,5 @@ def test_every_compression_trains_in_bfloat16(key: str) -> None:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("codec", sorted(FIXED_LENGTH_NAMES))
-def test_every_codec_carries_bfloat16(codec: str) -> None:
+def test_every_codec_trains_in_bfloat16(codec: str) -> None:
     near_single_precision("stacked", wire={"grads": codec})

@@ -35,7 +35,7 @@ MANY = [(driver, mesh) for driver, mesh in EVERYWHERE if mesh.workers > 1]
 REPLICAS = [(driver, mesh) for driver, mesh in EVERYWHERE if mesh.replicas > 1]
 
 
-def test_every_registered_rule_is_in_the_catalogue() -> None:
+def test_every_registered_optimizer_is_in_the_catalogue() -> None:
     # SAM needs a loss, which this harness lacks: see test_sam.py.
     known = {SAM, *(type(case.rule) for case in CASES)}
     missing = [name for name, rule in optimizers.items() if rule not in known]

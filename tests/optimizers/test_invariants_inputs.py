@@ -166,7 +166,7 @@ def test_poor_gradients_give_finite_parameters(case: Case, driver: Driver, mesh:
 
 @pytest.mark.sample(17)
 @over_cases()
-def test_a_gradient_that_is_not_a_number_shows_in_its_own_matrix(case: Case) -> None:
+def test_nan_gradient_affects_only_its_own_matrix(case: Case) -> None:
     """Nothing raises before the run itself notices that the loss is NaN. What has no sign does not move."""
     parameters = [Parameter("a", (10, 7)), Parameter("b", (10, 7))]
 

@@ -74,7 +74,7 @@ RULES = [
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("driver", "mesh"), EVERYWHERE, ids=str)
 @pytest.mark.parametrize("rule", RULES, ids=lambda r: f"{r.codec} after {r.warmup_steps}")
-def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rule: OneBitAdam) -> None:
+def test_update_matches_the_dense_reference(driver: Driver, mesh: MeshShape, rule: OneBitAdam) -> None:
     for trained in train(driver, mesh, rule, PARAMETERS, GRADIENT, steps=STEPS).results:
         for parameter in PARAMETERS:
             expected = judged(rule, parameter, mesh)
@@ -92,7 +92,7 @@ DEEPSPEED = """
 
 
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
-def test_agrees_with_deepspeed(driver: Driver) -> None:
+def test_update_matches_deepspeed(driver: Driver) -> None:
     """Up to the scales, which travel in single precision here."""
     one = Parameter("x", SHAPE)
     found = train(
@@ -124,7 +124,7 @@ def watched(mesh: MeshShape, rule: OneBitAdam, gradient: Gradient = GRADIENT) ->
 
 
 @pytest.mark.parametrize("mesh", REPLICATED, ids=str)
-def test_what_is_left_out_is_sent_later(mesh: MeshShape) -> None:
+def test_applied_momentum_plus_residuals_equals_the_exact_sum(mesh: MeshShape) -> None:
     """Momenta that were used, with both kinds of error still owed, sum to the mean of those that should have been."""
     rule = OneBitAdam(lr=0.1, warmup_steps=2)
     seen = watched(mesh, rule)
@@ -142,7 +142,7 @@ def test_what_is_left_out_is_sent_later(mesh: MeshShape) -> None:
 
 
 @pytest.mark.parametrize("mesh", REPLICATED, ids=str)
-def test_replicas_differ_in_their_errors_only(mesh: MeshShape) -> None:
+def test_replicas_differ_only_in_their_residuals(mesh: MeshShape) -> None:
     last = watched(mesh, OneBitAdam(lr=0.1, warmup_steps=2))[-1][1]
     assert not torch.equal(last.error[0], last.error[1])
     for shared in (last.mean, last.square):
@@ -157,7 +157,7 @@ def length(parameter: Parameter, mesh: MeshShape) -> int:
 @pytest.mark.sample(6)
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [*MESHES, MeshShape(3, 1)], ids=str)
-def test_bytes_are_those_of_a_dense_mean_then_of_signs(driver: Driver, mesh: MeshShape) -> None:
+def test_bytes_are_dense_in_warmup_and_one_bit_afterwards(driver: Driver, mesh: MeshShape) -> None:
     n, counts = mesh.replicas, [length(p, mesh) for p in PARAMETERS]
     warm, cold = (
         train(driver, mesh, OneBitAdam(lr=0.1, warmup_steps=2), PARAMETERS, GRADIENT, steps=steps).sent(
@@ -170,7 +170,7 @@ def test_bytes_are_those_of_a_dense_mean_then_of_signs(driver: Driver, mesh: Mes
     assert cold - warm == pytest.approx(sum(2 * (n - 1) * (ceil(d / 8) + 4) for d in slices))
 
 
-def test_labels_tell_the_two_stages_and_the_two_ways() -> None:
+def test_transfer_labels_identify_stage_and_direction() -> None:
     outcome = train(
         Coroutines(), MeshShape(2, 2), OneBitAdam(lr=0.1, warmup_steps=1), PARAMETERS[:1], GRADIENT, steps=2
     )
@@ -189,7 +189,7 @@ def late(name: str, step: int, worker: int) -> Tensor:
 
 
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(4, 1), MeshShape(2, 2)], ids=str)
-def test_numbers_without_gradient_in_the_warm_up_stand_still(mesh: MeshShape) -> None:
+def test_elements_without_warmup_gradient_stay_frozen(mesh: MeshShape) -> None:
     """And the others are where the judge brings them: nothing is remembered for those that stand."""
     rule = OneBitAdam(lr=0.1, warmup_steps=2, eps=1e-12, codec="sign", betas=(0.9, 0.95), bias_correction=True)
     (trained,) = train(Cohort(), mesh, rule, PARAMETERS[:1], late, steps=STEPS).results
@@ -201,7 +201,7 @@ def test_numbers_without_gradient_in_the_warm_up_stand_still(mesh: MeshShape) ->
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("codec", [name for name in FIXED_LENGTH_NAMES if name != "qsdp"])
-def test_any_codec_may_carry_the_momentum(codec: str) -> None:
+def test_momentum_codecs_give_finite_results_equal_across_drivers(codec: str) -> None:
     """Not QSDP's lattice, which makes numbers of zeros (see its docstring)."""
     rule = OneBitAdam(lr=0.01, warmup_steps=2, codec=codec)
     one, other = (train(driver, MeshShape(2, 2), rule, PARAMETERS, GRADIENT, steps=4) for driver in DRIVERS)
@@ -212,7 +212,7 @@ def test_any_codec_may_carry_the_momentum(codec: str) -> None:
             torch.testing.assert_close(value, other.results[0].parameters[parameter.name], rtol=0, atol=1e-10)
 
 
-def test_diagnostics_note_the_errors() -> None:
+def test_diagnostics_log_residual_norm_and_drift() -> None:
     rule, mesh = OneBitAdam(lr=0.1, warmup_steps=1), MeshShape(2, 2)
     outcome = train(Cohort(), mesh, rule, PARAMETERS, GRADIENT, steps=2, measure=True)
     first, second = outcome.observations[: len(PARAMETERS)], outcome.observations[len(PARAMETERS) :]
@@ -228,6 +228,6 @@ def test_diagnostics_note_the_errors() -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"warmup_steps": 0}, {"warmup_steps": 3, "codec": "sgin"}])
-def test_bad_settings_are_refused(given: dict[str, Any]) -> None:
+def test_invalid_settings_are_rejected(given: dict[str, Any]) -> None:
     with pytest.raises((ValidationError, ValueError), match=r"warmup_steps|sgin"):
         OneBitAdam(lr=0.1, **given)

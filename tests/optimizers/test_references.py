@@ -109,7 +109,7 @@ RUNS = [
 @pytest.mark.usefixtures("_drawn")
 @pytest.mark.parametrize("steps", [1, 10])
 @pytest.mark.parametrize(("name", "driver", "mesh"), RUNS)
-def test_a_method_by_its_name_is_that_of_public_code(name: str, driver: Driver, mesh: MeshShape, steps: int) -> None:
+def test_update_matches_the_public_implementation(name: str, driver: Driver, mesh: MeshShape, steps: int) -> None:
     method = METHODS[name]
     parameters = [Parameter(str(i), shape) for i, shape in enumerate(method.shapes)]
 
@@ -122,7 +122,7 @@ def test_a_method_by_its_name_is_that_of_public_code(name: str, driver: Driver, 
     torch.testing.assert_close(moved.flatten(), printed.chunk(2)[steps > 1], rtol=2e-6, atol=2e-6)
 
 
-def test_every_line_names_its_commit() -> None:
+def test_every_recorded_output_has_a_source_commit() -> None:
     assert set(COMMITS) == set(MOVED) == set(METHODS)
 
 

@@ -63,7 +63,7 @@ def rule_of(name: str, rank: int, **more: Any) -> OrthDion:
 )
 @pytest.mark.parametrize("rank", [2, 5])
 @pytest.mark.parametrize("name", FAMILY)
-def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int, name: str) -> None:
+def test_update_matches_the_dense_reference(driver: Driver, mesh: MeshShape, rank: int, name: str) -> None:
     """Rank 2 is compressed on replicas but for the oracle, rank 5 is not."""
     rule = rule_of(name, rank)
 
@@ -84,8 +84,7 @@ def test_agrees_with_the_dense_judge(driver: Driver, mesh: MeshShape, rank: int,
     agrees(judge, driver, mesh, rule, PARAMETERS, steps=4)
 
 
-def test_the_family_is_complete() -> None:
-    """Every registered factor has a judge."""
+def test_every_registered_right_factor_is_covered() -> None:
     assert {OrthDion(lr=1, rank=1, **more).right_factor for more in FAMILY.values()} == set(RIGHT_FACTORS)
 
 
@@ -93,7 +92,7 @@ def inner(w: Tensor, v: Tensor) -> float:
     return float((w * v).sum())
 
 
-def test_the_order_of_the_captured_inner_products() -> None:
+def test_inner_product_increases_from_qr_to_polar_to_colnorm() -> None:
     """sum R_jj (qr_pos) <= ||W||_* (polar) <= sum ||w_j|| (colnorm), strictly for a Gaussian W."""
     for seed in range(5):
         w = normal((12, 5), seed, "w")
@@ -113,7 +112,7 @@ def observed(rule: OrthDion, mesh: MeshShape, steps: int = 3) -> list[dict[str, 
 @pytest.mark.parametrize(
     "name", ["qr_pos", "polar", "interp to polar", "svd", "qr_pos auto", "qr_pos by owners", "polar by owners"]
 )
-def test_orthonormal_factors_have_norm_one_and_never_climb(mesh: MeshShape, name: str) -> None:
+def test_orthonormal_factors_have_unit_norm_and_no_ascent_steps(mesh: MeshShape, name: str) -> None:
     for row in observed(rule_of(name, 6), mesh):
         assert float(row["nu"]) == pytest.approx(1, abs=1e-9)
         assert float(row["sign_fraction"]) == 0
@@ -121,7 +120,7 @@ def test_orthonormal_factors_have_norm_one_and_never_climb(mesh: MeshShape, name
         assert 1 <= float(row["effective_rank"]) <= 6
 
 
-def test_blocks_have_norms_between_one_and_unit_columns_and_raw_ones_climb() -> None:
+def test_block_qr_norm_falls_with_block_size_and_raw_signs_ascend() -> None:
     """Smaller blocks have larger norms; only raw signs make ascent steps."""
     columns, small, large, whole = (
         sum(float(row["nu"]) for row in observed(OrthDion(lr=0.05, rank=8, **more), MeshShape(1, 2)))
@@ -156,7 +155,7 @@ def test_the_tracked_subspace_does_not_depend_on_the_right_factor(name: str) -> 
 
 @pytest.mark.sample(8)
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name and "raw" not in name])
-def test_signs_of_the_left_factor_do_not_matter(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_update_is_invariant_to_left_factor_signs(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     rule, mesh = rule_of(name, 4), MeshShape(1, 2)
     plain = train(Cohort(), mesh, rule, PARAMETERS[:2], random_gradient(PARAMETERS)).results[0]
     original, calls = left_factor.orthonormalize, []
@@ -188,6 +187,6 @@ def test_signs_of_the_left_factor_do_not_matter(monkeypatch: pytest.MonkeyPatch,
         ({"name": "dion"}, "orth_dion"),
     ],
 )
-def test_settings_that_nothing_reads_are_refused(settings: dict[str, Any], message: str) -> None:
+def test_unused_or_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         OrthDion(lr=0.1, rank=2, **settings)

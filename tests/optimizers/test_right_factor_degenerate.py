@@ -54,7 +54,7 @@ def poor_gradient(kind: str, shape: tuple[int, int]) -> Tensor:
     ids=str,
 )
 @pytest.mark.parametrize("name", [name for name in FAMILY if name != "colnorm"])
-def test_poor_gradients_give_finite_bounded_updates(name: str, kind: str, dtype: torch.dtype) -> None:
+def test_degenerate_gradients_give_finite_bounded_updates(name: str, kind: str, dtype: torch.dtype) -> None:
     rule, mesh = OrthDion(lr=0.1, rank=4, **FAMILY[name]), MeshShape(1, 4)
     poor, good = poor_gradient(kind, (12, 9)), normal((12, 9), 6, "good")
 
@@ -81,7 +81,7 @@ def test_poor_gradients_give_finite_bounded_updates(name: str, kind: str, dtype:
 @pytest.mark.sample(9)
 @pytest.mark.parametrize("kind", POOR[:4])
 @pytest.mark.parametrize("name", [name for name in FAMILY if "raw" not in name and name != "colnorm"])
-def test_rank_deficient_gradients_move_along_themselves_only(name: str, kind: str) -> None:
+def test_rank_deficient_updates_stay_in_the_gradient_span(name: str, kind: str) -> None:
     """No direction without a gradient is moved, and all meshes move the same: rounding is not blown up."""
     value = poor_gradient(kind, (12, 9))
     left, right = (m @ torch.linalg.pinv(m, rcond=1e-10) for m in (value, value.T))
@@ -100,7 +100,7 @@ def test_rank_deficient_gradients_move_along_themselves_only(name: str, kind: st
 @pytest.mark.parametrize("driver", DRIVERS, ids=lambda d: d.name)
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 4)], ids=str)
 @pytest.mark.parametrize("name", FAMILY)
-def test_zero_gradients_leave_parameters_to_weight_decay(driver: Driver, mesh: MeshShape, name: str) -> None:
+def test_zero_gradients_apply_only_weight_decay(driver: Driver, mesh: MeshShape, name: str) -> None:
     rule = OrthDion(lr=0.1, rank=2, weight_decay=0.5, **FAMILY[name])
     zero = random_gradient(PARAMETERS, scale=0.0)
     trained = train(driver, mesh, rule, PARAMETERS, zero, steps=2, measure=True).results[0]
@@ -112,7 +112,7 @@ def test_zero_gradients_leave_parameters_to_weight_decay(driver: Driver, mesh: M
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("name", [name for name in FAMILY if "svd" not in name])
-def test_zero_columns_at_the_end_of_a_basis_pad_a_smaller_rank(name: str) -> None:
+def test_zero_padded_basis_matches_the_smaller_rank(name: str) -> None:
     """What rules with a rank per matrix build on: a padded basis steps as its own columns do, and stays padded."""
     choice, first = FAMILY[name], torch.linalg.qr(normal((12, 4), 0, "V"))[0]
 

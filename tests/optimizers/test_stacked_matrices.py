@@ -83,7 +83,7 @@ def close(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
         torch.testing.assert_close(x, other[name], rtol=0, atol=1e-9)
 
 
-def test_experts_are_held_as_they_are() -> None:
+def test_expert_parameters_keep_their_3d_shape() -> None:
     task, params, _ = trained("muon", (1, 4))
     specs = {spec.name: (spec.role, spec.shape) for unit in task.units for spec in unit.params}
     assert specs["up"] == ("matrix", (5, 6, 9))
@@ -94,7 +94,7 @@ def test_experts_are_held_as_they_are() -> None:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("engine", "mesh"), [("inline", (1, 4)), ("stacked", (2, 2))], ids=str)
 @pytest.mark.parametrize("rule", RULES)
-def test_each_matrix_is_trained_as_a_parameter_of_its_own(rule: str, mesh: tuple[int, int], engine: str) -> None:
+def test_stacked_matrices_train_like_separate_parameters(rule: str, mesh: tuple[int, int], engine: str) -> None:
     """With more shards than experts hold, too, and from the same random starts."""
     _, expected, _ = trained(rule, (1, 1), "apart")
     _, found, _ = trained(rule, mesh, "stacked", engine)
@@ -105,7 +105,7 @@ def test_each_matrix_is_trained_as_a_parameter_of_its_own(rule: str, mesh: tuple
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", RULES)
-def test_shards_send_nothing_for_matrices_that_they_hold_whole(rule: str) -> None:
+def test_stacked_matrices_need_no_optimizer_communication(rule: str) -> None:
     """microsoft/dion: what is sharded along a batch dimension needs no communication."""
     _, _, ops = trained(rule, (1, 4))
     about = {op.tensor for op in ops if op.purpose == "optimizer"}
@@ -114,13 +114,13 @@ def test_shards_send_nothing_for_matrices_that_they_hold_whole(rule: str) -> Non
 
 
 @pytest.mark.parametrize("rule", ["ada_orth_dion", "adadion_v1", "adadion_v2", "adadion_v3"])
-def test_ranks_that_adapt_are_refused_for_them(rule: str) -> None:
+def test_adaptive_rank_optimizers_reject_stacked_matrices(rule: str) -> None:
     with pytest.raises(InputError, match=r"'up'.*adaptive ranks.*workload.roles \{up: vector\}"):
         build_task(scenario(rule, (1, 2), optimizer={"name": rule, "lr": 0.1}))
 
 
 @pytest.mark.slow
-def test_an_elementwise_rule_takes_the_parameter_as_it_is() -> None:
+def test_adamw_on_stacked_matrices_matches_separate_parameters() -> None:
     for mesh in MESHES:
         close(trained("adamw", mesh)[1], as_stacked(trained("adamw", (1, 1), "apart")[1]))
 

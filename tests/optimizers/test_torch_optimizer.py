@@ -53,7 +53,7 @@ RUNS: list[tuple[Driver, MeshShape]] = [
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS[1:], ids=["inline 2x2", "stacked 1x4"])
 @pytest.mark.parametrize(("path", "arguments", "matrices"), GATHERED, ids=[path for path, *_ in GATHERED])
-def test_trains_as_the_class_itself(
+def test_training_matches_the_unwrapped_optimizer(
     path: str, arguments: dict[str, Any], matrices: bool, driver: Driver, mesh: MeshShape
 ) -> None:
     rule = rule_of(path, **arguments, **({"auxiliary": AUXILIARY} if matrices else {}))
@@ -92,7 +92,7 @@ MATRIX = [Parameter("a", (7, 4)), Parameter("b", (7, 4))]
 
 @pytest.mark.parametrize("mesh", [MeshShape(1, 4), MeshShape(2, 4), MeshShape(4, 1)], ids=str)
 @pytest.mark.parametrize("every_step", [False, True])
-def test_gathering_is_booked(mesh: MeshShape, every_step: bool) -> None:
+def test_gather_traffic_is_recorded(mesh: MeshShape, every_step: bool) -> None:
     """(F-1) rows n numbers a matrix for the gradient in every step, and as many for the parameter: once, or too."""
     rule = rule_of("torch.optim:SGD", runs_on="gathered", gather_parameters=every_step, momentum=0.9)
     outcome = train(Cohort(), mesh, rule, MATRIX, alike(MATRIX), steps=STEPS)
@@ -116,7 +116,7 @@ def shifted(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: A
     return (0.5 * x if step == 2 else x), grad, state
 
 
-def test_parameters_that_a_schedule_changes_are_noticed_or_gathered() -> None:
+def test_modified_parameters_raise_unless_gathered_every_step() -> None:
     mesh = MeshShape(1, 4)
     with pytest.raises(ProgramError, match=r"schedule modified 'a\+b'.*gather_parameters: true"):
         train(Cohort(), mesh, rule_of("pytorch_optimizer:Lamb"), MATRIX, alike(MATRIX), before=shifted)
@@ -128,7 +128,7 @@ def test_parameters_that_a_schedule_changes_are_noticed_or_gathered() -> None:
     torch.testing.assert_close(got, expected, rtol=0, atol=1e-10)
 
 
-def test_is_our_own_adamw_and_close_to_our_own_muon() -> None:
+def test_wrapped_adamw_and_muon_match_the_built_in_ones() -> None:
     """Weight decay goes to hidden matrices only, as with every rule."""
     ours = AdamW(lr=0.05, betas=(0.8, 0.9), weight_decay=0.3)
     torchs = rule_of("torch.optim:AdamW", betas=(0.8, 0.9), weight_decay=0.3)
@@ -169,7 +169,7 @@ STATES = [
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", STATES, ids=lambda rule: rule.title)
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
-def test_a_state_is_plain_data_and_nothing_changes_in_place(rule: TorchOptimizer, driver: Driver) -> None:
+def test_state_round_trips_and_is_not_modified_in_place(rule: TorchOptimizer, driver: Driver) -> None:
     mesh, gradient, seen = MeshShape(2, 2), alike(PARAMETERS), []
 
     def through_a_file(
@@ -216,7 +216,7 @@ def test_random_draws_are_keyed_and_leave_global_streams_alone() -> None:
     assert torch.equal(one.parameters["a"], other.parameters["a"])
 
 
-def test_workers_that_drift_apart_have_memories_of_their_own() -> None:
+def test_workers_with_different_gradients_keep_separate_state() -> None:
     """Replicas whose gradients start to differ later, as under a schedule of local steps."""
 
     def apart(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: Any, worker: Worker) -> Any:
@@ -235,7 +235,7 @@ def test_workers_that_drift_apart_have_memories_of_their_own() -> None:
 DRIVERS: list[Driver] = [Coroutines(), Cohort()]
 
 
-def test_matrix_products_and_decompositions_are_booked() -> None:
+def test_matmul_and_decomposition_flops_are_counted() -> None:
     square = [Parameter("a", (8, 8))]
     soap, adam = (
         train(Coroutines(), MeshShape(1, 1), rule, square, alike(square), steps=2).flops
@@ -245,7 +245,7 @@ def test_matrix_products_and_decompositions_are_booked() -> None:
     assert soap > adam + 10 * 2 * 8**3, "ten products of 8 x 8 matrices, at least"
 
 
-def test_rules_travel_to_other_processes() -> None:
+def test_wrapped_optimizer_is_picklable() -> None:
     rule = rule_of("pytorch_optimizer:Lookahead", k=3, base={"name": "torch.optim:Adam", "betas": [0.5, 0.9]})
     again = pickle.loads(pickle.dumps(rule))
     assert again == rule
@@ -253,12 +253,12 @@ def test_rules_travel_to_other_processes() -> None:
     assert type(again) is type(rule)
 
 
-def test_what_is_read_back_must_be_a_dict() -> None:
+def test_loading_non_dict_state_raises() -> None:
     with pytest.raises(ProgramError, match=r"state\.held: .*list.*dict"):
         from_plain(TorchState(0, DynamicState()), {"steps": 0, "held": []})
 
 
-def test_a_memory_that_cannot_be_saved_is_refused() -> None:
+def test_unserializable_state_is_rejected() -> None:
     class Holds(torch.optim.SGD):
         def step(self, closure: Any = None) -> None:  # type: ignore[override]
             (p,) = self.param_groups[0]["params"]
@@ -271,7 +271,7 @@ def test_a_memory_that_cannot_be_saved_is_refused() -> None:
         made(lr=0.1)
 
 
-def test_a_diverged_parameter_is_not_taken_for_a_changed_one() -> None:
+def test_nan_parameter_is_not_reported_as_modified() -> None:
     nan = torch.full(PARAMETERS[0].shape, torch.nan, dtype=torch.float64)
     outcome = train(Coroutines(), MeshShape(1, 2), rule_of("torch.optim:Adafactor"), PARAMETERS[:1], lambda *_: nan)
     assert all(trained.parameters[PARAMETERS[0].name].isnan().all() for trained in outcome.results)

@@ -66,7 +66,7 @@ def laid_out(assignment: Assignment, values: dict[str, Tensor], like: Tensor, wo
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("driver", "mesh"), RUNS, ids=[f"{driver.name} {mesh}" for driver, mesh in RUNS])
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES, ids=[f"{path} {said}" for path, said, _ in MODES])
-def test_trained_and_evaluated_parameters_are_those_of_the_class(
+def test_train_and_eval_parameters_match_the_unwrapped_optimizer(
     path: str, arguments: dict[str, Any], on_shards: bool, driver: Driver, mesh: MeshShape
 ) -> None:
     rule, gradient = rule_of(path, **arguments), alike(PARAMETERS)
@@ -112,7 +112,7 @@ def judging(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: A
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("path", "arguments", "on_shards"), MODES[1:8:2], ids=[path for path, *_ in MODES[1:8:2]])
 @pytest.mark.parametrize("driver", [Coroutines(), Cohort()], ids=lambda driver: driver.name)
-def test_evaluation_changes_nothing_and_sends_nothing(
+def test_evaluation_has_no_side_effects_or_traffic(
     path: str, arguments: dict[str, Any], on_shards: bool, driver: Driver
 ) -> None:
     rule, gradient, mesh = rule_of(path, **arguments), alike(PARAMETERS), MeshShape(2, 2)
@@ -130,7 +130,7 @@ def test_evaluation_changes_nothing_and_sends_nothing(
 
 
 @pytest.mark.slow
-def test_workers_that_drift_apart_are_evaluated_each_by_itself() -> None:
+def test_workers_with_different_gradients_are_evaluated_separately() -> None:
     """Replicas whose gradients have opposite signs, as could be under a schedule of local steps."""
     mesh = MeshShape(2, 2)
     for path, arguments, _ in (MODES[0], MODES[5], MODES[7]):
@@ -180,7 +180,7 @@ class Late(torch.optim.SGD):
         super().step()
 
 
-def test_a_class_of_ones_own_that_must_be_switched_to_training() -> None:
+def test_optimizer_starting_in_eval_mode_is_switched_to_train_once() -> None:
     rule = wrap_torch_optimizer(Late)(lr=0.1)
     plain = SGD(lr=0.1)
     got, expected = (
@@ -196,13 +196,13 @@ def test_an_eval_that_fails_names_class_and_parameter() -> None:
         train(Coroutines(), MeshShape(1, 2), rule, PARAMETERS, alike(PARAMETERS), before=judging)
 
 
-def test_shards_are_tried_out_in_eval_mode_too() -> None:
+def test_elementwise_check_covers_eval_mode() -> None:
     assert wrap_torch_optimizer(Late)(lr=0.1, runs_on="shards").on_shards
     with pytest.raises(ValidationError, match=r"'shards' .*Late.*not elementwise"):
         wrap_torch_optimizer(Late)(lr=0.1, normed=True, runs_on="shards")
 
 
-def test_parameters_that_a_schedule_changes_are_noticed() -> None:
+def test_evaluating_modified_parameters_raises() -> None:
     rule = rule_of("pytorch_optimizer:SPlus")
 
     def shifted(step: int, assignment: Assignment, x: Tensor, grad: Tensor, state: Any, worker: Worker) -> Any:

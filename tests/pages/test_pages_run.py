@@ -59,7 +59,7 @@ def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_
 
 
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.language == "yaml"], ids=str)
-def test_a_run_reads_the_files_that_are_shown(block: Block, call: Call, tmp_path: Path) -> None:
+def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp_path: Path) -> None:
     populate(tmp_path, block.page)
     settings = [f"--set={text}" for text in SHOWN[key_of(block)][1]]
     status, _, errors = call("run", "scenarios/quickstart.py", *settings)

@@ -30,7 +30,7 @@ def spelled(phase: Phase, step: int) -> list[tuple[int, ...]]:
 @pytest.mark.sample(3)
 @every_plan
 @every_op
-def test_every_member_ends_with_what_the_collective_promises(name: str, op: str) -> None:
+def test_every_rank_receives_the_collective_result(name: str, op: str) -> None:
     """All numbers of members up to 17: folding, unequal chunks and both kinds of trees are among them."""
     for members in range(2, 18):
         plan, payload = PLANS[name](members), 5 * members + 3
@@ -75,8 +75,8 @@ def check_bytes(plan: Plan, op: str, payload: int, members: int, root: int) -> N
 @every_plan
 @every_op
 @pytest.mark.parametrize("members", [2, 5, 8, 13])
-def test_no_news_travels_faster_than_messages(name: str, op: str, members: int) -> None:
-    """Who hears from at most p members per round knows at most (p + 1)^rounds of them; all must hear of somebody."""
+def test_round_count_satisfies_the_fan_in_lower_bound(name: str, op: str, members: int) -> None:
+    """With at most p incoming messages per round, a rank has data from at most (p + 1)^rounds ranks."""
     rounds = PLANS[name](members).rounds(op, 6 * members, members)
     if op == "all_reduce" or (op == "all_gather" and members > 2):
         most = max(
@@ -89,7 +89,7 @@ def test_no_news_travels_faster_than_messages(name: str, op: str, members: int) 
 @every_plan
 @settings(max_examples=15)
 @given(op=st.sampled_from(OPS), members=st.integers(2, 12), chunk=st.integers(0, 300), rest=st.integers(0, 3))
-def test_phases_that_say_they_are_alike_are(name: str, op: str, members: int, chunk: int, rest: int) -> None:
+def test_phases_marked_alike_repeat_the_same_messages(name: str, op: str, members: int, chunk: int, rest: int) -> None:
     for phase in PLANS[name](members).phases(op, chunk * members + rest, members, members - 1):
         if phase.alike:
             assert all(spelled(phase, step) == spelled(phase, 0) for step in range(phase.steps))
@@ -111,7 +111,7 @@ def test_a_group_of_one_sends_nothing(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", REGISTERED)
-def test_plans_are_known_by_their_name(name: str) -> None:
+def test_algorithms_are_looked_up_by_name(name: str) -> None:
     assert plan_named(name).name == name
     shape = GroupShape.flat(4)
     assert plan_named(name).choose("all_reduce", 1, shape, 0, lambda plan: 0.0) == plan_named(name).on(shape)
@@ -136,8 +136,8 @@ def test_a_symmetric_ring_is_one_round_repeated() -> None:
 
 
 @given(payload=st.integers(0, 500), members=st.integers(2, 12))
-def test_a_ring_is_spelled_as_by_hand(payload: int, members: int) -> None:
-    """Fast spelling shares messages between rounds; this is the slow one."""
+def test_ring_rounds_match_the_naive_reference(payload: int, members: int) -> None:
+    """The implementation shares messages between rounds; the reference builds each round separately."""
     size = chunk_sizes(payload, members)
     ring = range(members)
     by_hand = [tuple((i, (i + 1) % members, size[(i - 1 - s) % members]) for i in ring) for s in range(members - 1)]
@@ -146,7 +146,7 @@ def test_a_ring_is_spelled_as_by_hand(payload: int, members: int) -> None:
     assert found == by_hand
 
 
-def test_a_big_ring_is_spelled_with_few_messages() -> None:
+def test_large_ring_reuses_message_objects_across_rounds() -> None:
     """Two sizes of chunks make two messages per member, not one per member and round."""
     rounds = Ring().rounds("all_gather", 1_000_003, 512)
     different = {id(message) for messages, _ in rounds for message in messages}
@@ -171,7 +171,7 @@ ROUNDS = {
 
 
 @pytest.mark.parametrize("name", REGISTERED)
-def test_the_rounds_of_eight_members(name: str) -> None:
+def test_round_counts_for_eight_ranks_match_the_docs(name: str) -> None:
     """The table of docs/collectives.md."""
     plan = plan_named(name).on(GroupShape.flat(8))
     assert {op: sum(repeat for _, repeat in plan.rounds(op, 800, 8)) for op in OPS} == ROUNDS[name]
@@ -181,7 +181,7 @@ def test_the_rounds_of_eight_members(name: str) -> None:
 @settings(max_examples=40)
 @given(data=st.data(), op=st.sampled_from(OPS), payload=st.integers(0, 300), members=st.integers(2, 14))
 @pytest.mark.parametrize("kind", [Ring, TwoLevel, DoubleBinaryTree])
-def test_plans_that_know_islands_deliver_on_any(
+def test_topology_aware_algorithms_are_correct_on_random_islands(
     kind: type[Plan], data: st.DataObject, op: str, payload: int, members: int
 ) -> None:
     islands, cards = (
@@ -195,7 +195,7 @@ def test_plans_that_know_islands_deliver_on_any(
 
 
 @every_op
-def test_two_levels_that_are_one_are_a_ring(op: str) -> None:
+def test_degenerate_two_level_equals_ring(op: str) -> None:
     one_island, lonely = GroupShape.flat(6), GroupShape(6, (5, 4, 3, 2, 1, 0))
     assert TwoLevel().on(one_island) == TwoLevel().on(lonely) == Ring()
 
@@ -211,7 +211,7 @@ def across(plan: Plan, op: str, payload: int, shape: GroupShape) -> int:
 
 
 @pytest.mark.parametrize("op", ["all_reduce", "reduce_scatter", "all_gather", "all_to_all"])
-def test_two_levels_send_the_least_across(op: str) -> None:
+def test_two_level_minimizes_inter_island_bytes(op: str) -> None:
     """Sums, or chunks, leave an island once for each other island: 3 islands of 4 and S = 120."""
     shape = GroupShape(12, tuple(member // 4 for member in range(12)))
     least = {"all_reduce": 4 * 120, "reduce_scatter": 2 * 120, "all_gather": 2 * 120, "all_to_all": 12 * 80}[op]
@@ -228,7 +228,7 @@ def test_the_leaves_of_one_tree_are_inner_nodes_of_the_other(count: int) -> None
     assert all(parents.count(place) <= 2 for parents in (first, second) for place in range(count))
 
 
-def test_pipelining_in_pieces_sends_them_one_round_after_another() -> None:
+def test_smaller_tree_chunks_are_pipelined_over_more_rounds() -> None:
     one_piece, ten = DoubleBinaryTree(chunk=1000), DoubleBinaryTree(chunk=100)
     rounds = [sum(repeat for _, repeat in plan.rounds("all_reduce", 2000, 8)) for plan in (one_piece, ten)]
     assert rounds == [6, 15]
@@ -250,7 +250,9 @@ def test_pipelining_in_pieces_sends_them_one_round_after_another() -> None:
     ],
     ids=lambda value: value.name if isinstance(value, Plan) else None,
 )
-def test_cases_by_hand(plan: Plan, op: str, payload: int, rounds: int, sent: tuple[int, ...]) -> None:
+def test_bytes_and_rounds_match_the_documented_examples(
+    plan: Plan, op: str, payload: int, rounds: int, sent: tuple[int, ...]
+) -> None:
     """The table of docs/collectives.md."""
     assert plan.sent(op, payload, len(sent)) == sent
     assert sum(repeat for _, repeat in plan.rounds(op, payload, len(sent))) == rounds

@@ -30,7 +30,7 @@ def two_groups_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.sample(16)
 @pytest.mark.parametrize("codec", [*CASTS, *CODERS])
 @pytest.mark.parametrize("name", COLLECTIVES)
-def test_late_and_at_once_are_the_same_bits(name: str, codec: str) -> None:
+def test_lazy_equals_eager_bitwise(name: str, codec: str) -> None:
     """Over each axis in turn, whoever holds values of their own, with noise, and where operands differ in that."""
     turn = COLLECTIVES.index(name) + [*CASTS, *CODERS].index(codec)
     for at, held in enumerate(HELD):
@@ -48,7 +48,7 @@ def test_late_and_at_once_are_the_same_bits(name: str, codec: str) -> None:
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_of_many_only_one_lives_at_a_time(engine: str) -> None:
+def test_stacked_engine_materializes_one_lazy_value_at_a_time(engine: str) -> None:
     """Inline every worker's own is computed at once: there it is one worker's, not all workers'."""
     alive: list[weakref.ref[Tensor]] = []
     most = 0

@@ -76,7 +76,7 @@ def per_worker(x: Tensor, mesh: MeshShape) -> list[Tensor]:
 @pytest.mark.parametrize("held", HELD)
 @pytest.mark.parametrize("axis", AXES)
 @pytest.mark.parametrize("name", OPS)
-def test_each_worker_receives_what_it_does_inline(name: str, axis: str, held: str) -> None:
+def test_collectives_match_inline(name: str, axis: str, held: str) -> None:
     if (name, axis) == ("share", "workers"):
         return  # tests/program/test_mesh.py: refused
     turn = [*OPS].index(name) + HELD.index(held)
@@ -116,7 +116,7 @@ CODERS = [
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("codec", CODERS)
 @pytest.mark.parametrize("name", OPS)
-def test_codecs_of_whole_messages_give_what_they_do_inline(name: str, codec: str) -> None:
+def test_collectives_with_message_codecs_match_inline(name: str, codec: str) -> None:
     """Noise is keyed by place, so that each worker's message meets its own on both engines; over each axis in turn."""
     axes = AXES[:2] if name == "share" else AXES
     turn = [*OPS].index(name) + CODERS.index(codec)
@@ -160,7 +160,7 @@ def test_waves_keep_their_order() -> None:
     assert [len(wave) for wave in stacked] == [3, 1]
 
 
-def test_measurements_are_neither_rounded_nor_booked() -> None:
+def test_measurements_bypass_the_codec_and_the_ledger() -> None:
     mesh = MeshShape(2, 2)
 
     async def ask(worker: Worker) -> Any:
@@ -172,7 +172,7 @@ def test_measurements_are_neither_rounded_nor_booked() -> None:
     torch.testing.assert_close(got[0, 0], expected[0], rtol=0, atol=TOLERANCE)
 
 
-def test_messages_and_uneven_chunks_are_refused_here_too() -> None:
+def test_sends_and_uneven_chunks_are_rejected() -> None:
     async def send(worker: Worker) -> None:
         await worker.send(0, torch.zeros(1, 1, 1))
 
@@ -189,7 +189,7 @@ def test_messages_and_uneven_chunks_are_refused_here_too() -> None:
             run("stacked", ask, MeshShape(1, 2))
 
 
-def test_plain_values_are_the_same_on_all_workers() -> None:
+def test_plain_requires_values_shared_by_all_workers() -> None:
     ops = StackedOps(MeshShape(2, 2), None)
     x = torch.ones(3)
     assert torch.equal(ops.plain({"w": ops.alike(x)})["w"], x)
@@ -197,13 +197,13 @@ def test_plain_values_are_the_same_on_all_workers() -> None:
         ops.plain({"w": torch.ones(2, 1, 3)})
 
 
-def test_each_worker_of_a_cohort_makes_its_own() -> None:
+def test_each_builds_one_value_per_worker() -> None:
     made = make_cohort_worker(MeshShape(2, 3), 0).ops.each(lambda w: torch.tensor([float(w)]))
     assert made.squeeze(-1).tolist() == [[0.0, 1.0, 2.0], [3.0, 4.0, 5.0]]
 
 
 @pytest.mark.parametrize("mesh", [MeshShape(1, 1), MeshShape(2, 2)], ids=str)
-def test_evaluation_is_dealt_out_and_adds_up(mesh: MeshShape) -> None:
+def test_scattered_evaluation_yields_every_batch_loss(mesh: MeshShape) -> None:
     """Fewer batches than workers, or more: the shares add up to every batch's loss, to the bit."""
     for count in (1, 3, 5):
         batches = [(torch.tensor([float(i)]),) for i in range(count)]

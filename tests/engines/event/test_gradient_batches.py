@@ -65,7 +65,7 @@ def cut_after(whole: Path, folder: Path, step: int) -> Path:
     return folder
 
 
-def test_ready_workers_share_a_pass_although_the_hub_lags(tmp_path: Path, batches: list[list[int]]) -> None:
+def test_ready_workers_are_batched_despite_a_slow_hub(tmp_path: Path, batches: list[list[int]]) -> None:
     inline = train(tmp_path / "inline", {"name": "inline"})
     assert batches == []
     assert_close(train(tmp_path / "stacked", STACKED), inline)
