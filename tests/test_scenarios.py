@@ -80,14 +80,14 @@ def run(path: Path, out: Path, changes: list[str]) -> dict[str, Any]:
     return summary
 
 
-def test_the_scenarios_of_the_readme_are_there() -> None:
+def test_readme_scenarios_exist() -> None:
     names = {"quickstart", "bandwidth_vs_convergence", "custom_optimizer", "custom_model", "slow_worker"}
     assert names <= {file.stem for file in FILES}
     assert SMALLER.keys() <= {file.stem for file in FILES}
 
 
 @each
-def test_it_says_how_to_run_it_and_is_short(file: Path) -> None:
+def test_scenario_has_a_usage_docstring_and_is_short(file: Path) -> None:
     text = file.read_text()
     head = ast.get_docstring(ast.parse(text))
     assert head is not None
@@ -97,7 +97,7 @@ def test_it_says_how_to_run_it_and_is_short(file: Path) -> None:
 
 @pytest.mark.sample(2)
 @each
-def test_it_checks_and_its_yaml_reads_back(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_scenario_passes_check_and_round_trips_through_yaml(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = load_scenario(str(file))
     assert Scenario.from_dict(parse_yaml(found.to_yaml(), "a test")) == found
     simdist("check", file, *[f"--set={change}" for change in small(file)])
@@ -110,7 +110,7 @@ def test_it_checks_and_its_yaml_reads_back(file: Path, capsys: pytest.CaptureFix
 
 @pytest.mark.slow
 @each
-def test_it_runs(file: Path, tmp_path: Path) -> None:
+def test_scenario_runs_on_each_local_engine(file: Path, tmp_path: Path) -> None:
     inline = run(file, tmp_path / "inline", small(file))
     assert inline["steps"] == 2
     assert inline["final_val_loss"] is not None
@@ -124,13 +124,13 @@ def test_it_runs(file: Path, tmp_path: Path) -> None:
 
 
 @each
-def test_it_is_runnable_as_a_script(file: Path) -> None:
+def test_scenario_is_runnable_as_a_script(file: Path) -> None:
     last = ast.unparse(ast.parse(file.read_text()).body[-1])
     assert last.startswith("if __name__ == '__main__':\n    simdist.main(")
 
 
 @pytest.mark.slow
-def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:
+def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> None:
     file = HERE / "bandwidth_vs_convergence.py"
     # its matrices keep their width, which the optimizers' ranks belong to
     changes = [*small(file), "workload.width=96", "workload.heads=4"]
@@ -145,7 +145,7 @@ def test_the_main_job_sweeps_over_its_optimizers(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", [file for file in FILES if "def study()" in file.read_text()], ids=lambda f: f.stem)
-def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
+def test_full_and_quick_studies_build_their_candidates(file: Path) -> None:
     for quick in (False, True):
         study = load_study(str(file), quick=quick)
         assert study.tuning is not None
@@ -154,7 +154,7 @@ def test_its_study_and_the_quick_form_of_it_can_begin(file: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:
+def test_saved_scenario_reproduces_the_run_in_another_process(tmp_path: Path) -> None:
     """In another process and another folder: the file is found by the path that was saved."""
     file = HERE / "custom_optimizer.py"
     first = run(file, tmp_path / "first", small(file))
@@ -171,14 +171,14 @@ def test_what_is_saved_repeats_the_run_elsewhere(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 @each_custom
-def test_actors_change_nothing(file: Path, tmp_path: Path) -> None:
+def test_ray_equals_inline(file: Path, tmp_path: Path) -> None:
     inline = run(file, tmp_path / "inline", small(file))
     there = run(file, tmp_path / "ray", [*small(file, "ray"), "engine.actors=2"])
     for key in ("params_sha256", "ledger_sha256", "simulated_seconds", "final_val_loss"):
         assert inline[key] == there[key], key
 
 
-def test_the_custom_optimizer_s_norm_stands_in_the_ledger(tmp_path: Path) -> None:
+def test_custom_optimizer_norm_is_recorded_in_the_ledger(tmp_path: Path) -> None:
     """Four bytes per matrix, as the file says."""
     import pyarrow.parquet as pq
 

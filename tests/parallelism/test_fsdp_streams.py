@@ -70,7 +70,7 @@ def purposes(wave: WaveOps) -> set[str]:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("cut", CUTS)
-def test_steps_take_as_long(cut: str, reshard: bool | None) -> None:
+def test_step_time_matches_fsdp2(cut: str, reshard: bool | None) -> None:
     # where a unit returns what the last one in it returned, the inner one is gathered before it; nobody can tell that
     # from outside, and it matters only where the outer one has been freed
     check(scenario(CUTS[cut], (1, 4), reshard=reshard), within=0.01 if cut == "nested" and reshard else 1e-9)
@@ -78,18 +78,18 @@ def test_steps_take_as_long(cut: str, reshard: bool | None) -> None:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("model", [*FROZEN, "Twice", "InTurns", "Unused", "Recycled"])
-def test_units_in_any_order(model: str) -> None:
+def test_step_time_matches_fsdp2_with_frozen_reused_or_unused_units(model: str) -> None:
     check(scenario(Cut(model), (1, 4)))
 
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("more", MORE.values(), ids=MORE)
-def test_other_ways_of_training(more: dict[str, Any]) -> None:
+def test_step_time_matches_fsdp2_with_hsdp_checkpointing_or_accumulation(more: dict[str, Any]) -> None:
     mesh = more.get("mesh", {"replicas": 1, "shards": 4})
     check(Scenario.from_dict({**scenario(CUTS["blocks"], (1, 4)).to_dict(), **more, "mesh": mesh}))
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("ahead", [2, 3])
-def test_gathering_further_ahead(ahead: int) -> None:
+def test_step_time_matches_fsdp2_with_deeper_prefetch(ahead: int) -> None:
     check(scenario(CUTS["blocks"], (1, 4)), ahead)

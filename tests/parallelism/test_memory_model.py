@@ -107,5 +107,5 @@ CASES = [
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module .* returned a view tensor:UserWarning")
 @pytest.mark.parametrize(("name", "dtype", "way"), CASES, ids=str)
 @pytest.mark.slow
-def test_the_peak_is_that_of_torchs_own_tracker(name: str, dtype: torch.dtype, way: Checkpointing) -> None:
+def test_peak_memory_matches_the_fsdp2_memory_tracker(name: str, dtype: torch.dtype, way: Checkpointing) -> None:
     assert planned(name, dtype).in_use(way) == pytest.approx(tracked(name, way, dtype), rel=0.04)

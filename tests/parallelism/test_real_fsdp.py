@@ -112,7 +112,7 @@ def fake(chosen: Scenario, task: Task) -> list[Seen]:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", [(1, 4), (2, 2), (4, 1)], ids=str)
-def test_comm_debug_mode_counts_the_same(mesh: tuple[int, int]) -> None:
+def test_recorded_collective_counts_match_comm_debug_mode(mesh: tuple[int, int]) -> None:
     """PyTorch's own counter of collectives agrees with what is noted here."""
     chosen = scenario(CUTS["blocks"], mesh, steps=1)
     counting = CommDebugMode()
@@ -134,27 +134,27 @@ def assert_same(cut: Cut, mesh: tuple[int, int] = (1, 4), **changes: Any) -> Non
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 @pytest.mark.parametrize("cut", CUTS)
-def test_the_ledger_is_what_fsdp2_sends(cut: str, mesh: tuple[int, int]) -> None:
+def test_ledger_matches_fsdp2_collectives(cut: str, mesh: tuple[int, int]) -> None:
     assert_same(CUTS[cut], mesh)
 
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [True, False])
 @pytest.mark.parametrize("cut", CUTS)
-def test_gathering_again_is_booked_as_fsdp2_does_it(cut: str, reshard: bool) -> None:
+def test_ledger_matches_fsdp2_with_reshard_after_forward(cut: str, reshard: bool) -> None:
     assert_same(CUTS[cut], reshard=reshard)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wire", [{"params": "bf16", "grads": "fp32"}, BF16], ids=lambda wire: "-".join(wire.values()))
-def test_wire_codecs_are_a_mixed_precision_policy(wire: dict[str, str]) -> None:
+def test_wire_codecs_match_the_fsdp2_mixed_precision_policy(wire: dict[str, str]) -> None:
     assert_same(CUTS["blocks"], (2, 2), wire=wire)
 
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("model", FROZEN)
-def test_frozen_parameters_travel_like_the_others(model: str, reshard: bool | None) -> None:
+def test_ledger_matches_fsdp2_with_frozen_parameters(model: str, reshard: bool | None) -> None:
     """A unit that no backward pass reaches is gathered for it all the same, where FSDP2 does so in advance."""
     assert_same(Cut(model), reshard=reshard)
 
@@ -169,7 +169,7 @@ def test_units_are_gathered_for_each_call(model: str, reshard: bool | None) -> N
 
 
 @pytest.mark.slow
-def test_gradients_that_are_never_there_are_not_scattered() -> None:
+def test_unused_parameters_are_not_reduce_scattered() -> None:
     """A layer inside of a unit that the loss does not reach."""
     assert_same(Cut("Idle"))
 
@@ -209,7 +209,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Trained]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job", [name for name, job in JOBS.items() if not job.ddp])
-def test_real_processes_send_the_same(job: str, real: dict[str, list[Trained]]) -> None:
+def test_gloo_collectives_match_the_fake_process_group(job: str, real: dict[str, list[Trained]]) -> None:
     expected = fake(JOBS[job].scenario, built(CUTS["blocks"]))
     for trained in real[job]:
         assert trained.steps == [expected] * JOBS[job].scenario.steps
@@ -227,7 +227,7 @@ def test_ddp_reduces_the_bytes_of_all_units(real: dict[str, list[Trained]]) -> N
 
 
 @pytest.mark.parametrize("job", JOBS)
-def test_real_processes_train_the_same(job: str, real: dict[str, list[Trained]]) -> None:
+def test_trained_parameters_match_pytorch_on_gloo(job: str, real: dict[str, list[Trained]]) -> None:
     task = built(CUTS["blocks"])
     initial, ours = task.initial(), simulated(JOBS[job].scenario, task).params
     for trained in real[job]:

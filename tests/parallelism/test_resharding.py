@@ -88,7 +88,7 @@ def assert_unbroken(route, tolerance=1e-9, **settings) -> None:
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("case", "route"), list(zip(CASES, cycle(ROUTES))), ids=lambda x: getattr(x, "id", x))
-def test_an_optimizer_continues_on_other_meshes(case, route) -> None:
+def test_optimizer_resumes_on_other_meshes(case, route) -> None:
     """The result is that of an unbroken run, unless the method depends on the mesh."""
     if case.sharded is None or case.replicated is None:
         assert all(x.isfinite().all() for x in train(ROUTES[route], optimizer=case.rule).params.values())
@@ -98,7 +98,7 @@ def test_an_optimizer_continues_on_other_meshes(case, route) -> None:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
-def test_a_detour_over_other_shards_loses_no_optimizer_state(case) -> None:
+def test_reshard_round_trip_preserves_optimizer_state(case) -> None:
     route = [(2, 3, "inline"), (2, 2, "stacked", "owners"), (2, 3, "inline")]
     moved = train(route, [3, 0, 2], optimizer=case.rule)
     if moved.notes:
@@ -110,7 +110,7 @@ def test_a_detour_over_other_shards_loses_no_optimizer_state(case) -> None:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_a_detour_over_other_shards_loses_no_compression_state(name) -> None:
+def test_reshard_round_trip_preserves_compression_state(name) -> None:
     route, settings = (
         [(3, 2, "inline"), (3, 1, "stacked"), (3, 2, "inline")],
         {"compression": {"replicas": CATALOGUE[name].method}},
@@ -150,7 +150,7 @@ def sum_residuals(states, replicas):
     return own + torch.cat([rule["sum_error"] for rule in rules], 1)[:, : own.shape[1]]
 
 
-def test_one_bit_adam_keeps_what_it_has_not_sent() -> None:
+def test_resharding_preserves_onebit_adam_residuals() -> None:
     optimizer = {"name": "onebit_adam", "lr": 0.01, "warmup_steps": 1}
     before = train([(3, 1, "inline")], 3, optimizer=optimizer)
     after = train([(3, 1, "inline"), (4, 1, "inline")], [3, 0], optimizer=optimizer)
@@ -160,7 +160,7 @@ def test_one_bit_adam_keeps_what_it_has_not_sent() -> None:
 
 
 @pytest.mark.parametrize("name", ["dion", "adadion_v2"])
-def test_dion_keeps_its_momentum_when_it_changes_sides(name) -> None:
+def test_resharding_transposes_dion_momentum_when_left_side_changes(name) -> None:
     settings = {"optimizer": {"name": name, "lr": 0.01, "rank": 2}, "workload": {**TEACHER, "columns": 10}}
     before = train([(1, 1, "inline")], **settings)
     after = train([(1, 1, "inline"), (1, 2, "inline")], [2, 0], **settings)
@@ -181,12 +181,12 @@ def test_dion_keeps_its_momentum_when_it_changes_sides(name) -> None:
     ],
     ids=lambda optimizer: optimizer["name"],
 )
-def test_experts_move_between_shards(optimizer, route) -> None:
+def test_resharding_experts_matches_an_uninterrupted_run(optimizer, route) -> None:
     assert_unbroken(ROUTES[route], 1e-7, optimizer={**optimizer, "lr": 0.02}, workload=EXPERTS)
 
 
 @pytest.mark.slow
-def test_frozen_parameters_and_dropout_continue_with_the_same_micro_batches() -> None:
+def test_resharding_with_lora_and_dropout_matches_an_uninterrupted_run() -> None:
     workload = MODELS["LoRA transformer"].scenario((1, 1)).to_dict()["workload"]
     assert_unbroken([(4, 1, "inline"), (1, 3, "inline")], workload=workload, accumulate=True)
 
@@ -200,7 +200,7 @@ def test_frozen_parameters_and_dropout_continue_with_the_same_micro_batches() ->
     ],
     ids=lambda workload: workload["name"],
 )
-def test_each_step_trains_on_the_same_examples(workload) -> None:
+def test_resharding_preserves_the_examples_of_each_step(workload) -> None:
     assert_unbroken(ROUTES["mixed"], workload=workload)
 
 
@@ -241,7 +241,7 @@ class ColumnSums(Rule):
         return x - lr * (state.rows + grad), Columns(state.rows + grad, columns)
 
 
-def test_the_layout_of_custom_state_follows_from_its_shape() -> None:
+def test_custom_state_layout_is_inferred_from_its_shape() -> None:
     assert_unbroken([(1, 2, "inline"), (1, 3, "inline")], optimizer=ColumnSums(lr=0.01))
 
 
@@ -277,7 +277,7 @@ def test_custom_state_may_be_in_any_container(container, route) -> None:
     assert_unbroken(ROUTES[route], optimizer=Momentum(lr=0.01, container=container))
 
 
-def test_compression_without_state_may_stop_applying() -> None:
+def test_stateless_compression_allows_resharding_to_one_replica() -> None:
     # The median of two gradients is their mean.
     assert_unbroken([(2, 1, "inline"), (1, 2, "inline")], compression={"replicas": {"name": "median"}})
 
@@ -293,6 +293,6 @@ def test_compression_without_state_may_stop_applying() -> None:
     ],
     ids=["custom", "growing", "diloco", "robust momentum", "dropped residual"],
 )
-def test_state_without_an_equivalent_is_an_error(meshes, settings, cause) -> None:
+def test_state_that_cannot_be_resharded_raises(meshes, settings, cause) -> None:
     with pytest.raises(InputError, match=f"mesh: got {meshes[1][0]} replicas x {meshes[1][1]} shards.*{cause}"):
         train([(*mesh, "inline") for mesh in meshes], **settings)

@@ -15,7 +15,7 @@ from simdist.ray.autoscaler import IDLE_SECONDS, AutoscalerStatus, ClusterGrowth
 from tests.ray.namespaces import PORT, Host, hosts, needs_root
 
 
-def test_an_autoscaler_that_does_nothing_for_those_who_wait_is_taken_at_its_word() -> None:
+def test_growth_is_ruled_out_after_the_autoscaler_idle_timeout() -> None:
     growth = ClusterGrowth()
     assert growth.may_grow(AutoscalerStatus(0, waiting=False, bringing=False)), "it has not heard yet"
     assert growth.may_grow(AutoscalerStatus(900, waiting=True, bringing=False))
@@ -28,7 +28,7 @@ def test_an_autoscaler_that_does_nothing_for_those_who_wait_is_taken_at_its_word
     assert growth.may_grow(AutoscalerStatus(4000, waiting=True, bringing=True)), "somebody has raised max_workers"
 
 
-def test_what_the_first_autoscaler_says_is_understood() -> None:
+def test_autoscaler_v1_status_is_parsed() -> None:
     report = {"active_nodes": {"ray.head.default": 1}, "pending_nodes": [], "pending_launches": {}}
     load = {"pg_demand": [], "resource_demand": []}
 
@@ -120,7 +120,7 @@ def run(head: Host, folder: Path, actors: int, before: str = "") -> tuple[int, s
 @pytest.mark.slow
 @pytest.mark.exhaustive(keep=["second"])
 @needs_root
-def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: Path) -> None:
+def test_run_waits_for_autoscaled_nodes(head: Host, tmp_path: Path) -> None:
     """The head has no place itself. Where they come within seconds, nothing is said of waiting."""
     status, news = run(head, tmp_path, actors=2)
     assert status == 0, news
@@ -129,7 +129,7 @@ def test_a_run_waits_for_nodes_that_the_autoscaler_brings(head: Host, tmp_path: 
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @needs_root
-def test_a_run_does_not_wait_for_more_nodes_than_there_can_be(head: Host, tmp_path: Path) -> None:
+def test_run_fails_if_it_needs_more_nodes_than_the_autoscaler_limit(head: Host, tmp_path: Path) -> None:
     status, news = run(
         head, tmp_path, actors=3, before="from simdist.ray import autoscaler; autoscaler.IDLE_SECONDS = 5"
     )

@@ -102,7 +102,9 @@ def scenario(project: Path, engine: dict[str, Any], **changes: Any) -> Scenario:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable[[], None], address: str) -> None:
+def test_actors_spread_over_nodes_and_run_the_uploaded_project(
+    project: Path, away: Callable[[], None], address: str
+) -> None:
     found = []
     for engine_settings in ({"name": "inline"}, {"name": "ray", "actors": 4}):
         chosen = scenario(project, engine_settings, wire={"grads": f"{project}/model.py:Half"})
@@ -125,7 +127,7 @@ def test_blocks_are_spread_and_the_project_travels(project: Path, away: Callable
 
 
 @pytest.mark.slow
-def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_from_outside_the_cluster_suggests_ray_start(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray itself would look for a node here for a minute."""
     monkeypatch.setattr("ray._private.services.find_node_ids", lambda: {"ab" * 28})  # of another cluster
     with pytest.raises(InputError, match=r"not a node .*ray start --address=.*:\d+ --n"):
@@ -134,7 +136,7 @@ def test_a_machine_that_is_no_node_is_told_at_once_how_to_be_one(address: str, m
 
 
 @pytest.mark.slow
-def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_of_another_account_is_rejected_with_a_hint(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray would end this process from inside its C++, as it may write no log there."""
     monkeypatch.setattr("os.access", lambda path, mode: False)  # as for another account, which tests have none of
     with pytest.raises(InputError, match=r"another account.*`umask 0`.*ray job submit"):
@@ -143,7 +145,7 @@ def test_a_node_of_another_account_is_refused_with_what_to_do(address: str, monk
 
 
 @pytest.mark.slow
-def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None:
+def test_nodes_import_the_uploaded_simdist(project: Path, address: str) -> None:
     """What travels comes before whatever is installed there, and whole, whatever stays of the working directory."""
     (project / "results").symlink_to(project.parent)
     connect(address, 1)
@@ -155,7 +157,7 @@ def test_nodes_need_no_simdist_of_their_own(project: Path, address: str) -> None
 
 
 @pytest.mark.slow
-def test_places_are_given_back_after_an_error(project: Path, address: str) -> None:
+def test_closing_an_actor_group_releases_its_cpus(project: Path, address: str) -> None:
     """A second group that needs every CPU gets them although the first one broke."""
     connect(address, 4)
     try:
@@ -169,7 +171,7 @@ def test_places_are_given_back_after_an_error(project: Path, address: str) -> No
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_too_small_says_what_it_has(
+def test_insufficient_resources_error_reports_cluster_capacity(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chosen = scenario(project, {"name": "ray", "actors": 5}, mesh={"replicas": 5})
@@ -195,9 +197,7 @@ def test_a_cluster_that_is_too_small_says_what_it_has(
 
 
 @pytest.mark.slow
-def test_a_working_directory_that_is_too_big_is_refused(
-    project: Path, address: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_working_directory_is_rejected(project: Path, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from ray._private.runtime_env import packaging
 
     (project / "big.bin").write_bytes(secrets.token_bytes(100_000))
@@ -212,7 +212,7 @@ def test_a_working_directory_that_is_too_big_is_refused(
 
 
 @pytest.mark.slow
-def test_a_cluster_that_can_grow_is_waited_for(
+def test_placement_waits_only_within_the_autoscaler_limit(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """What an autoscaler would report; Ray sees from the waiting group how many CPUs are wanted."""
@@ -231,7 +231,7 @@ def test_a_cluster_that_can_grow_is_waited_for(
 
 
 @pytest.mark.slow
-def test_a_run_that_goes_on_after_a_loss_shares_what_is_left(project: Path, address: str) -> None:
+def test_squeezed_placement_gives_actors_fractional_cpus(project: Path, address: str) -> None:
     connect(address, 1)
     try:
         options = ray_places.ActorPlacement(6, 1, "cpu", embedded=False, squeeze=True).reserve()
@@ -249,7 +249,7 @@ def test_a_run_that_goes_on_after_a_loss_shares_what_is_left(project: Path, addr
     ],
     ids=["lock-step", "irregular"],
 )
-def test_a_run_on_a_cluster_is_the_run_in_one_process(
+def test_cluster_run_equals_inline(
     project: Path,
     away: Callable[[], None],
     address: str,
@@ -273,13 +273,13 @@ def test_a_run_on_a_cluster_is_the_run_in_one_process(
 
 @pytest.mark.parametrize("cpus", [[2.0], [2.0, 1.0, 0.0], [8.0, 3.0], [0.5]])
 @pytest.mark.parametrize("actors", [1, 2, 3, 7])
-def test_the_largest_share_fits_and_no_larger_one_does(cpus: list[float], actors: int) -> None:
+def test_largest_cpu_share_fits_and_is_maximal(cpus: list[float], actors: int) -> None:
     share, nodes = round(largest_cpu_share(cpus, actors) * 1e4), [round(node * 1e4) for node in cpus]  # Ray's unit
     assert sum(node // share for node in nodes) >= actors
     assert sum(node // (share + 1) for node in nodes) < actors
 
 
-def test_more_actors_than_cores_are_warned_of_with_what_to_write(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cpu_oversubscription_warning_suggests_settings(capsys: pytest.CaptureFixture[str]) -> None:
     warn_if_crowded(count_cores(), 1)
     assert capsys.readouterr().err == ""
     warn_if_crowded(count_cores() + 1, 1)
@@ -291,7 +291,7 @@ def test_more_actors_than_cores_are_warned_of_with_what_to_write(capsys: pytest.
 
 
 @pytest.mark.slow
-def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: str) -> None:
+def test_partially_uploaded_corpus_is_rejected(project: Path, address: str) -> None:
     for name in "ab":
         (project / f"{name}.md").write_text(f"{name} line of text\n" * 300)
     (project / ".gitignore").write_text("b.md\n")
@@ -308,9 +308,7 @@ def test_a_corpus_that_has_travelled_in_part_is_refused(project: Path, address: 
 @pytest.mark.slow
 @pytest.mark.exhaustive(keep=["deep"])
 @pytest.mark.parametrize(("file", "named"), [("model.py", "model.py:Reading"), ("lib/deep.py", "lib/deep.py")])
-def test_actors_do_not_start_again_with_code_that_was_edited(
-    project: Path, address: str, file: str, named: str
-) -> None:
+def test_actor_restart_rejects_edited_code(project: Path, address: str, file: str, named: str) -> None:
     (project / "lib").mkdir()
     (project / "lib" / "deep.py").write_text("MORE = 1 + 1\n")
     (project / "model.py").write_text(f"from lib.deep import MORE\n{MODEL}")
@@ -323,7 +321,7 @@ def test_actors_do_not_start_again_with_code_that_was_edited(
 
 
 @pytest.mark.slow
-def test_a_long_silence_is_told_once(
+def test_unresponsive_actor_is_logged_once(
     project: Path, address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(ray_actors, "SILENCE_SECONDS", 0.01)

@@ -189,7 +189,7 @@ def inline_summary(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ids=str,
 )
 @pytest.mark.usefixtures("cluster")
-def test_any_number_of_actors_gives_the_inline_run(
+def test_ray_equals_inline_for_any_actor_count(
     engine: dict[str, Any], inline_summary: dict[str, Any], tmp_path: Path
 ) -> None:
     got = summary_of(scenario({"name": "ray", **engine}, **ORTH_DION), tmp_path / "run")
@@ -231,7 +231,7 @@ class Several(Program):
     ],
 )
 @pytest.mark.usefixtures("cluster")
-def test_every_optimizer_trains_to_the_inline_bits(replicas: int, shards: int, blocks: list[range]) -> None:
+def test_ray_equals_inline_for_every_optimizer(replicas: int, shards: int, blocks: list[range]) -> None:
     scenarios = [
         scenario(
             {"name": "inline"},
@@ -262,7 +262,7 @@ def give_the_same_bits(chosen: list[Scenario], blocks: list[range]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_an_error_of_the_user_in_an_actor_comes_back_as_it_is(fragile: Any, tmp_path: Path) -> None:
+def test_input_error_in_an_actor_propagates_unchanged(fragile: Any, tmp_path: Path) -> None:
     """Raised while the engine starts; that it is closed then, test_lockstep.py says."""
     with pytest.raises(InputError, match="the corpus is missing on this node; expected it under /data"):
         run(fragile("data"), out=tmp_path / "run", progress=False)
@@ -270,14 +270,14 @@ def test_an_error_of_the_user_in_an_actor_comes_back_as_it_is(fragile: Any, tmp_
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_actors_talk_behind_the_back_of_the_users_code(fragile: Any, tmp_path: Path) -> None:
+def test_torch_distributed_is_uninitialized_in_user_code(fragile: Any, tmp_path: Path) -> None:
     """A model that gathers where torch.distributed is initialised would train another loss than inline."""
     run(fragile("not at all"), out=tmp_path / "run", progress=False)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_an_actor_that_dies_is_named_with_its_workers(fragile: Any, tmp_path: Path) -> None:
+def test_actor_death_error_names_the_actor_and_its_workers(fragile: Any, tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"actor 1, .*workers 2 to 3, died") as caught:
         run(fragile("dies", steps=20), out=tmp_path / "run", progress=False)
     assert "step 1 are saved" in str(caught.value)
@@ -287,7 +287,7 @@ def test_an_actor_that_dies_is_named_with_its_workers(fragile: Any, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_an_actor_of_an_irregular_program_that_dies_is_named(fragile: Any, tmp_path: Path) -> None:
+def test_actor_death_error_names_the_actor_in_an_async_schedule(fragile: Any, tmp_path: Path) -> None:
     """Not the one that waits for a tensor of it, nor a lost tensor."""
     chosen = fragile(
         "dies", steps=20, mesh={"replicas": 4}, schedule="async_server", optimizer={"name": "sgd", "lr": 0.1}
@@ -298,7 +298,7 @@ def test_an_actor_of_an_irregular_program_that_dies_is_named(fragile: Any, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_an_actor_that_is_killed_from_outside_is_named(tmp_path: Path) -> None:
+def test_ray_kill_error_names_the_actor(tmp_path: Path) -> None:
     chosen = scenario({"name": "ray", "actors": 3}, steps=2000)
     engine = build_engine(chosen, build_job(chosen, build_task(chosen)))
 
@@ -312,14 +312,14 @@ def test_an_actor_that_is_killed_from_outside_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_a_mistake_in_a_users_code_says_what_and_where(fragile: Any, tmp_path: Path) -> None:
+def test_user_exception_is_reported_with_its_actor(fragile: Any, tmp_path: Path) -> None:
     with pytest.raises(ProgramError, match=r"actor 1 .*ZeroDivisionError: a mistake of the user"):
         run(fragile("raises"), out=tmp_path / "run", progress=False)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_out_of_memory_in_an_actor_says_what_helps(fragile: Any, tmp_path: Path) -> None:
+def test_actor_out_of_memory_error_suggests_settings(fragile: Any, tmp_path: Path) -> None:
     helps = r".*out of memory \(can't allocate .*engine.name 'stacked' .*fewer engine.actors"
     with pytest.raises(RunError, match=f"actor 1, .*workers 2 to 3, {helps}") as caught:
         run(fragile("memory"), out=tmp_path / "run", progress=False)
@@ -344,7 +344,7 @@ class Parting(Program):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("cluster")
-def test_actors_whose_programs_disagree_end_at_once() -> None:
+def test_mismatched_collectives_across_actors_raise() -> None:
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     wiring = WireCodecs.from_names(dict.fromkeys(("params", "grads", "factors", "statistics"), "fp32"))
     message = r"lockstep .*workers 0 to 1 .*ended step 2"
@@ -357,7 +357,7 @@ def test_actors_whose_programs_disagree_end_at_once() -> None:
 
 
 @pytest.mark.usefixtures("cluster")
-def test_more_actors_than_a_running_cluster_has_places_for_are_refused(tmp_path: Path) -> None:
+def test_more_actors_than_cluster_cpus_are_rejected(tmp_path: Path) -> None:
     chosen = scenario({"name": "ray", "actors": 9}, mesh={"replicas": 9})
     with pytest.raises(InputError, match=r"engine.actors: got 9 actors, .*has \d+ CPUs"):
         run(chosen, out=tmp_path / "run", progress=False)
@@ -385,7 +385,7 @@ def test_blocks_are_contiguous_and_hold_every_worker_once(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="reads Linux's list of sockets")
-def test_the_embedded_ray_listens_on_loopback_alone(cluster: None) -> None:
+def test_embedded_ray_listens_only_on_loopback(cluster: None) -> None:
     """Whoever reaches a Ray's ports can run code on it. ``--ray-address local`` is the embedded one, too."""
     assert normalize_address("local") is None
     parents = {}

@@ -117,9 +117,7 @@ def inside(tmp_path: Path) -> Path:
     return tmp_path / "work"
 
 
-def test_a_submitted_run_ends_up_at_a_url_with_the_bits_of_a_local_one(
-    submit: Submit, inside: Path, tmp_path: Path
-) -> None:
+def test_submitted_run_writes_to_a_url_and_equals_a_local_run(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "mine"
     engine = ["--engine", "ray", "--ray-address", "auto", "--set", "engine.actors=2"]
     done = submit(inside, *SIMDIST, "run", "scenario.yaml", *engine, "--out", f"file://{out}")
@@ -142,7 +140,7 @@ def test_a_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside
 
 
 @pytest.mark.exhaustive
-def test_a_submitted_command_that_fails_fails_the_job_in_one_message(submit: Submit, inside: Path) -> None:
+def test_invalid_setting_fails_the_job_without_a_traceback(submit: Submit, inside: Path) -> None:
     done = submit(inside, *SIMDIST, "run", "scenario.yaml", "--set", "optimizer.lr=fast")
     assert done.returncode != 0
     assert "optimizer.lr" in done.stdout + done.stderr

@@ -92,7 +92,7 @@ def begin(head: Host, folder: Path, before: str = "") -> subprocess.Popen[str]:
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_an_older_processor_is_named_by_its_address(cluster: list[Host], tmp_path: Path) -> None:
+def test_numerics_warning_names_the_node_with_an_older_cpu(cluster: list[Host], tmp_path: Path) -> None:
     head, near, old = cluster
     running = begin(head, tmp_path)
     news = " ".join(running.communicate(timeout=600)[0].split())
@@ -105,7 +105,7 @@ def test_an_older_processor_is_named_by_its_address(cluster: list[Host], tmp_pat
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Path) -> None:
+def test_sweep_warns_about_a_node_with_an_older_cpu(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
     (tmp_path / "scenario.yaml").write_text(SCENARIO)
     sweep = ("sweep", "scenario.yaml", "--over", "seed=0", "--quiet", "--ray-address", f"{head.address}:{PORT}")
@@ -114,7 +114,7 @@ def test_a_sweep_names_an_older_processor_too(cluster: list[Host], tmp_path: Pat
 
 
 @pytest.mark.exhaustive
-def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: list[Host], tmp_path: Path) -> None:
+def test_lost_connection_is_reported_and_the_run_recovers(cluster: list[Host], tmp_path: Path) -> None:
     """Both nodes reach the head, so Ray sees nothing; both have sent, so the system's keep-alive asks nothing."""
     head, near, old = cluster
     running = _held_in_a_step(head, tmp_path)
@@ -133,7 +133,7 @@ def test_a_path_that_breaks_under_data_is_named_and_the_run_goes_on(cluster: lis
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp_path: Path) -> None:
+def test_replacement_node_is_checked_for_different_numerics(cluster: list[Host], tmp_path: Path) -> None:
     head, _, old = cluster
     old.end()
     old.ray("--address", f"{head.address}:{PORT}")
@@ -150,7 +150,7 @@ def test_a_node_that_replaces_a_lost_one_is_checked_too(cluster: list[Host], tmp
 
 
 @pytest.mark.exhaustive
-def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_path: Path) -> None:
+def test_blocked_ports_are_reported_and_the_wait_is_interruptible(cluster: list[Host], tmp_path: Path) -> None:
     """A firewall that opens Ray's ports only."""
     head, near, old = cluster
     for one, other in ((near, old), (old, near)):
@@ -174,7 +174,7 @@ def test_a_closed_path_is_named_and_can_be_interrupted(cluster: list[Host], tmp_
 
 
 @pytest.mark.exhaustive
-def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(cluster: list[Host], tmp_path: Path) -> None:
+def test_sweep_reports_a_lost_node_and_retries_its_point(cluster: list[Host], tmp_path: Path) -> None:
     head, near, _ = cluster
     inline = SCENARIO.replace("{name: ray, actors: 2, ports: 20000-20009}", "{name: inline}")
     (tmp_path / "scenario.yaml").write_text(inline.replace("steps: 2", "steps: 400"))
@@ -193,7 +193,7 @@ def test_a_node_that_is_lost_in_a_sweep_is_named_and_its_point_tried_again(clust
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
-def test_a_lost_head_leaves_the_command_that_goes_on_to_the_same_bits(cluster: list[Host], tmp_path: Path) -> None:
+def test_head_loss_prints_a_command_that_resumes_exactly(cluster: list[Host], tmp_path: Path) -> None:
     """The driver is on a node, and the head's whole machine goes. Last here: it needs the cluster anew."""
     head, near, old = cluster
     old.end()

@@ -26,30 +26,30 @@ def node(name: str, has: dict[str, str] = HERE) -> NodeInfo:
     return NodeInfo(name, has, get_fingerprint())
 
 
-def test_nodes_of_the_drivers_versions_fit() -> None:
+def test_matching_versions_report_no_mismatch() -> None:
     assert describe_version_mismatch(HERE, [node("a"), node("b")]) == ""
 
 
 @pytest.mark.parametrize("key", HERE)
-def test_other_versions_name_what_and_where(key: str) -> None:
+def test_version_mismatch_lists_versions_and_nodes(key: str) -> None:
     problem = describe_version_mismatch(HERE, [node("10.0.0.2 (a)"), node("10.0.0.3 (b)", {**HERE, key: "0.9"})])
     assert f"{HERE[key]} on the driver" in problem
     assert "and 10.0.0.2 (a); " in problem
     assert " 0.9 on 10.0.0.3 (b); expected" in problem
 
 
-def test_a_driver_that_is_the_odd_one_is_named_too() -> None:
+def test_version_mismatch_names_a_driver_that_differs_from_all_nodes() -> None:
     problem = describe_version_mismatch(HERE, [node("a", OLD_TORCH), node("b", OLD_TORCH)])
     assert f"torch {HERE['torch']} on the driver; " in problem
     assert "torch 2.9.1 on a and b;" in problem
 
 
-def test_many_nodes_are_counted() -> None:
+def test_mismatch_message_truncates_long_node_lists() -> None:
     said = [(f"n{index}", {"torch": "1" if index else "2"}) for index in range(9)]
     assert describe_mismatches(said, {"torch": "torch"}) == "torch 2 on n0; torch 1 on n1, n2, n3, n4 and 4 more"
 
 
-def test_what_a_package_claims_does_not_count_but_what_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torch_version_is_read_at_runtime_without_the_build_suffix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "__version__", "2.9.1+cu126")
     assert get_versions()["torch"] == "2.9.1"  # a build for GPUs and one without work together
 
@@ -67,7 +67,7 @@ def address() -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_an_older_processor_is_named_and_recorded_and_refused_on_request(
+def test_node_with_an_older_cpu_warns_or_is_rejected_on_request(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -97,7 +97,7 @@ def test_an_older_processor_is_named_and_recorded_and_refused_on_request(
 
 @pytest.mark.slow
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_points_on_unequal_nodes_and_a_driver_of_another_kind_are_told(
+def test_numerics_check_covers_sweep_nodes_and_the_driver(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -25,7 +25,7 @@ def address() -> Iterator[str]:
 
 @pytest.mark.exhaustive(keep=["^2-2"])
 @pytest.mark.parametrize(("replicas", "shards", "on_nodes"), [(2, 2, [2, 2]), (1, 2, [1, 1])])
-def test_replicas_are_whole_on_nodes_and_a_single_one_is_spread(
+def test_shards_share_a_node_unless_there_is_only_one_replica(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replicas: int, shards: int, on_nodes: list[int]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -43,7 +43,7 @@ def test_replicas_are_whole_on_nodes_and_a_single_one_is_spread(
 
 
 @pytest.mark.parametrize(("taken", "actors", "together"), [(0, 6, 3), (2, 4, 2)], ids=["small nodes", "another job"])
-def test_groups_that_find_no_node_are_parted(address: str, taken: int, actors: int, together: int) -> None:
+def test_group_that_fits_on_no_node_is_split_across_nodes(address: str, taken: int, actors: int, together: int) -> None:
     with ray.init(address):
         if taken:
             ActorPlacement(taken, 1, "cpu", embedded=False).reserve()

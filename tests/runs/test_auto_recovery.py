@@ -179,7 +179,7 @@ def same(folder: Path, expected: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("_", ROUNDS)
-def test_an_actor_is_killed(
+def test_run_recovers_exactly_after_an_actor_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any]
 ) -> None:
     delay = plan(project, draw, "actor")
@@ -200,7 +200,7 @@ def nodes() -> Iterator[Any]:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("_", ROUNDS)
-def test_a_node_is_killed(
+def test_run_recovers_exactly_after_a_node_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, nodes: Any, expected: dict[str, Any]
 ) -> None:
     """The run continues with both actors on the remaining node."""
@@ -237,7 +237,7 @@ def resume(python: WarmPython, folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("_", ROUNDS)
-def test_the_driver_is_killed(
+def test_run_resumes_exactly_after_the_driver_is_killed(
     _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any], warm_python: WarmPython
 ) -> None:
     engine = draw.choice([{"name": "inline"}, {"name": "ray", "actors": 2}])
@@ -257,7 +257,7 @@ def test_the_driver_is_killed(
 
 
 @pytest.mark.parametrize("_", ROUNDS)
-def test_the_driver_is_killed_while_it_saves(
+def test_resume_skips_a_corrupt_checkpoint_after_a_kill_during_save(
     _: int, draw: random.Random, project: Path, tmp_path: Path, expected: dict[str, Any], warm_python: WarmPython
 ) -> None:
     """What was being written is no checkpoint; and should the disk lose part of one, it is refused, and named."""

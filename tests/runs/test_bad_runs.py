@@ -68,7 +68,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 # -- refused: nothing has been run, nothing is left -------------------------------------------------------------------
 
 
-def test_folders_of_others_are_never_touched(call: Call, scenario: Path, tmp_path: Path) -> None:
+def test_out_path_with_unrelated_files_is_rejected_and_unchanged(call: Call, scenario: Path, tmp_path: Path) -> None:
     theirs = tmp_path / "thesis"
     theirs.mkdir()
     (theirs / "thesis.tex").write_text("precious")
@@ -95,7 +95,7 @@ def test_runs_are_never_overwritten(call: Call, scenario: Path, tmp_path: Path) 
     assert sorted(folder.name for folder in (tmp_path / "runs").iterdir()) == ["run", "run-2", "run-3"]
 
 
-def test_a_ray_that_does_not_answer(call: Call, scenario: Path) -> None:
+def test_unreachable_ray_address_is_rejected(call: Call, scenario: Path) -> None:
     with socket.socket() as busy:  # bound but not listening: connections are refused
         busy.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{busy.getsockname()[1]}"
@@ -103,20 +103,22 @@ def test_a_ray_that_does_not_answer(call: Call, scenario: Path) -> None:
     expect(answer, 2, f"--ray-address: got '{address}'", "not respond", "ray start --head")
 
 
-def test_a_scenario_file_that_raises(call: Call, tmp_path: Path) -> None:
+def test_scenario_file_exception_is_reported_with_its_line(call: Call, tmp_path: Path) -> None:
     file = tmp_path / "bad.py"
     file.write_text("from pathlib import Path\n\n\ndef scenario():\n    return Path('/no/such/file').read_text()\n")
     expect(call("run", file), 2, f"{file}, line 5: got FileNotFoundError", "/no/such/file", "expected")
     assert not (tmp_path / "runs").exists()
 
 
-def test_cuda_where_there_is_none(call: Call, scenario: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cuda_device_is_rejected_if_unavailable(
+    call: Call, scenario: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     expect(call("run", scenario, "--set=engine.device=cuda"), 2, "engine.device: got 'cuda'", "expected 'cpu'")
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_network_that_is_in_pieces(call: Call, scenario: Path, tmp_path: Path) -> None:
+def test_disconnected_network_is_rejected(call: Call, scenario: Path, tmp_path: Path) -> None:
     link = {"bandwidth": "1Gbit/s", "latency": "1ms"}
     graph: dict[str, Any] = {
         "nodes": [{"id": name} for name in ("worker0", "worker1", "a", "b")],
@@ -137,7 +139,7 @@ def test_a_network_that_is_in_pieces(call: Call, scenario: Path, tmp_path: Path)
         (["wire.grads=int3"], "wire.grads: got unknown codec 'int3'"),
     ],
 )
-def test_what_does_not_fit_leaves_no_folder(
+def test_invalid_settings_leave_no_run_folder(
     call: Call, scenario: Path, tmp_path: Path, changes: list[str], fragment: str
 ) -> None:
     expect(call("run", scenario, *[f"--set={change}" for change in changes]), 2, fragment, "expected")
@@ -148,7 +150,9 @@ def test_what_does_not_fit_leaves_no_folder(
 
 
 @pytest.mark.parametrize("schedule", ["every_step", "async_server"])
-def test_a_loss_that_is_no_number_stops_the_run(call: Call, scenario: Path, tmp_path: Path, schedule: str) -> None:
+def test_non_finite_loss_stops_the_run_and_saves_results(
+    call: Call, scenario: Path, tmp_path: Path, schedule: str
+) -> None:
     changes = ["--set=optimizer.lr=1e20", f"--set=schedule.name={schedule}"]
     mesh = ["--set=mesh.replicas=3", "--set=mesh.shards=1"] if schedule == "async_server" else []
     answer = call("run", scenario, *changes, *mesh, "--quiet", "--out", tmp_path / "run")
@@ -227,7 +231,7 @@ def descendants(mark: str) -> list[str]:
         ),
     ],
 )
-def test_ctrl_c_saves_and_leaves_nobody_behind(tmp_path: Path, engine: str, schedule: str) -> None:
+def test_ctrl_c_saves_results_and_leaves_no_processes(tmp_path: Path, engine: str, schedule: str) -> None:
     reached, mark = tmp_path / "reached", uuid.uuid4().hex
     (tmp_path / "endless.py").write_text(MARKING.replace("{mark}", str(reached)))
     # a shell starts background jobs with SIGINT ignored, which children inherit: also under such a pytest it must work

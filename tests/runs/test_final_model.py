@@ -149,7 +149,7 @@ def test_a_built_in_model_is_saved_on_request(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_model_from_an_earlier_step_is_not_taken_for_the_final_one(tmp_path):
+def test_stale_saved_model_is_ignored_after_resuming(tmp_path):
     whole = simdist.run(scenario(steps=4), tmp_path / "whole", progress=False)
     short = simdist.run(scenario(checkpoint={"every": 1}), tmp_path / "short", progress=False)
     simdist.resume(short, steps=4, settings={"checkpoint.save_model": False}, progress=False)

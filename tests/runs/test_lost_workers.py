@@ -31,7 +31,7 @@ __all__ = ["call", "copy_of", "whole"]  # fixtures
 
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["async_server", "gossip"])
-def test_workers_out_of_step_go_on_from_the_last_checkpoint(
+def test_async_run_restarts_from_the_last_checkpoint_after_worker_loss(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, schedule: str
 ) -> None:
     file = tmp_path / "scenario.yaml"
@@ -86,7 +86,9 @@ def frail(monkeypatch: pytest.MonkeyPatch) -> set[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [{1}, {3}, {3, 4, 7}])
-def test_lost_workers_cost_steps_but_no_bits(call: Call, whole: Path, frail: set[int], lost: set[int]) -> None:
+def test_recovery_from_worker_loss_equals_an_uninterrupted_run(
+    call: Call, whole: Path, frail: set[int], lost: set[int]
+) -> None:
     frail |= lost
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
     assert status == 0
@@ -97,7 +99,7 @@ def test_lost_workers_cost_steps_but_no_bits(call: Call, whole: Path, frail: set
 
 
 @pytest.mark.slow
-def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int]) -> None:
+def test_restarts_are_limited_by_engine_retries(call: Call, whole: Path, frail: set[int]) -> None:
     frail |= {3, 4, 5, 6, 7}
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
     assert status == 3
@@ -109,7 +111,7 @@ def test_there_is_an_end_to_new_starts(call: Call, whole: Path, frail: set[int])
 
 
 @pytest.mark.slow
-def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_step_leaves_a_resumable_checkpoint(call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     block = driver.LockstepRecord
 
     def failing(self: Any, outcome: StepOutcome) -> None:
@@ -143,7 +145,7 @@ def test_a_step_that_fails_keeps_the_state_before_it(call: Call, whole: Path, mo
 
 
 @pytest.mark.slow
-def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
+def test_full_disk_is_reported_and_keeps_the_last_checkpoint(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = atomic.write_whole
@@ -168,7 +170,7 @@ def test_a_full_disk_is_named_and_the_last_checkpoint_stays(
 
 
 @pytest.mark.slow
-def test_a_disk_that_is_full_at_the_end_loses_no_checkpoint(
+def test_full_disk_while_writing_results_keeps_the_last_checkpoint(
     call: Call, whole: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: Any) -> None:

@@ -45,7 +45,7 @@ def scenario(optimizer: Any, **changes: Any) -> Scenario:
 
 
 @pytest.mark.parametrize("choice", CHOICES, ids=str)
-def test_saved_scenarios_come_back_equal(choice: Any) -> None:
+def test_scenario_round_trips_through_dict_and_yaml(choice: Any) -> None:
     first = scenario(choice)
     assert isinstance(first.optimizer, TorchOptimizer)
     assert Scenario.from_dict(first.to_dict()) == first
@@ -53,7 +53,7 @@ def test_saved_scenarios_come_back_equal(choice: Any) -> None:
     assert first.to_dict()["optimizer"]["name"] == (choice if isinstance(choice, str) else choice["name"])
 
 
-def test_overrides_reach_the_class_in_any_order() -> None:
+def test_optimizer_overrides_apply_in_any_order() -> None:
     small = scenario({"name": "adamw", "lr": 0.5})
     texts = ["optimizer.name=pytorch_optimizer:AdaBelief", "optimizer.betas=[0.5, 0.6]", "optimizer.lr=0.125"]
     found = [override(small, parse_set(order)).optimizer for order in itertools.permutations(texts)]
@@ -97,7 +97,7 @@ def own(tmp_path: Path) -> str:
     return f"{file}:Plain"
 
 
-def test_a_class_in_a_file_of_ones_own(own: str, tmp_path: Path) -> None:
+def test_optimizer_class_from_a_user_file_loads_and_runs(own: str, tmp_path: Path) -> None:
     first = scenario({"name": own, "lr": 0.01, "twist": 0.25})
     saved = tmp_path / "scenario.yaml"
     saved.write_text(first.to_yaml())
@@ -107,13 +107,13 @@ def test_a_class_in_a_file_of_ones_own(own: str, tmp_path: Path) -> None:
     run(first, tmp_path / "runs", progress=False)
 
 
-def test_a_step_that_fails_names_class_and_parameter(own: str, tmp_path: Path) -> None:
+def test_step_error_names_the_optimizer_class_and_parameter(own: str, tmp_path: Path) -> None:
     failing = scenario({"name": own, "lr": 0.01, "strikes": 3})
     with pytest.raises(ProgramError, match=r"Plain failed on '\S+' .*step 3: RuntimeError: no more"):
         run(failing, tmp_path / "runs", progress=False)
 
 
-def test_shards_are_tried_out_with_a_class_of_ones_own(tmp_path: Path, own: str) -> None:
+def test_custom_optimizer_on_shards_must_be_elementwise(tmp_path: Path, own: str) -> None:
     assert scenario({"name": own, "lr": 0.1, "runs_on": "shards"}).optimizer.on_shards  # type: ignore[attr-defined]
     assert not scenario({"name": own, "lr": 0.1}).optimizer.on_shards  # type: ignore[attr-defined]
     file = tmp_path / "normed.py"
@@ -169,20 +169,20 @@ REFUSED: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("choice", "message"), REFUSED, ids=[str(choice) for choice, _ in REFUSED])
-def test_what_cannot_be_a_rule_is_refused_with_the_reason(choice: Any, message: str) -> None:
+def test_unsupported_optimizer_settings_are_rejected_with_the_reason(choice: Any, message: str) -> None:
     with pytest.raises(InputError, match=message) as caught:
         scenario(choice)
     assert "\n" not in str(caught.value) or choice == "pytorch_optimizer:Lookahead"
 
 
-def test_a_class_for_matrices_only_says_so_before_the_run() -> None:
+def test_matrix_only_optimizer_rejects_vectors_before_the_run() -> None:
     muon = scenario("torch.optim:Muon")
     with pytest.raises(InputError, match=r"of shape \(8,\).*2D parameters.*optimizer\.auxiliary: \{lr: 0\.001\}"):
         muon.optimizer.check((8,), "bias", muon.mesh.shape)
     check_fits(muon, build_task(muon).units)
 
 
-def test_simdist_check_takes_them(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_check_command_accepts_torch_optimizers(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "one.yaml"
     file.write_text(scenario(LOOKAHEAD).to_yaml())
     with pytest.raises(SystemExit) as done:
@@ -223,7 +223,7 @@ SAME = ("ledger_sha256", "simulated_seconds", "sent_bytes_total")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", RUN, ids=str)
-def test_stacked_is_inline(choice: Any, tmp_path: Path) -> None:
+def test_stacked_equals_inline_up_to_rounding(choice: Any, tmp_path: Path) -> None:
     inline, stacked = (outcome(choice, {"name": name}, tmp_path / name) for name in ("inline", "stacked"))
     assert {key: inline[key] for key in SAME} == {key: stacked[key] for key in SAME}
     expected, got = parameters(choice, "inline"), parameters(choice, "stacked")
@@ -235,7 +235,7 @@ def test_stacked_is_inline(choice: Any, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_actors")
 @pytest.mark.parametrize("choice", RUN[:2], ids=str)
-def test_actors_change_no_bit(choice: Any, tmp_path: Path) -> None:
+def test_ray_equals_inline(choice: Any, tmp_path: Path) -> None:
     inline = outcome(choice, {"name": "inline"}, tmp_path / "inline")
     there = outcome(choice, {"name": "ray", "actors": 2}, tmp_path / "ray")
     for key in (*SAME, "params_sha256", "final_train_loss"):
@@ -243,7 +243,7 @@ def test_actors_change_no_bit(choice: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_ledger_shows_what_is_gathered(tmp_path: Path) -> None:
+def test_ledger_records_optimizer_all_gathers(tmp_path: Path) -> None:
     import pyarrow.parquet as pq
 
     def sent(choice: Any, folder: str) -> list[tuple[int, str, str, int]]:
@@ -265,7 +265,7 @@ def test_the_ledger_shows_what_is_gathered(tmp_path: Path) -> None:
     assert {size for *_, size in gathered} == {whole // 7 * 8}
 
 
-def test_rounded_wires_do_not_round_the_parameters_in_every_step(tmp_path: Path) -> None:
+def test_bf16_wire_rounds_parameters_at_most_once(tmp_path: Path) -> None:
     """Kept parameters start from what travelled; gathered ones only lend their rounded values to the step."""
 
     def last(**settings: Any) -> Tensor:

@@ -79,7 +79,7 @@ def test_training_equals_a_plain_loop(mesh, engine, test):
         ("augmented", 200.1267548580703 / (0.2**2 * 25.332371523847794)),
     ],
 )
-def test_micro_batches_of_one_example_give_the_authors_statistics(test, expected):
+def test_requested_batch_size_matches_the_reference_implementation(test, expected):
     """The variances and squared norm are from tests.py of timlautk/AdAdaGrad cc126fb, on these eight gradients."""
     workload = {"name": "teacher", "matrices": 1, "bias": False, "noise": 1.0, "batch": 1}
     schedule = {"test": test, "eta": 0.1, "theta": 0.1, "nu": 0.2}
@@ -87,14 +87,14 @@ def test_micro_batches_of_one_example_give_the_authors_statistics(test, expected
     assert run.reports[0]["requested_batch_size"] == pytest.approx(expected, rel=1e-10)
 
 
-def test_exact_gradients_keep_the_batch_and_the_bits_of_synchronous_training():
+def test_noiseless_gradients_keep_the_batch_size_and_equal_sync_training():
     common = {"workload": TEACHER | {"noise": 0.0}, "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2}}
     run = Trained(adaptive((2, 2), {"test": "augmented"}, steps=2, clip_grad_norm=0.1, **common))
     assert list_sizes(run) == [8, 8]
     close(run.params, Trained(scenario((2, 2), steps=2, clip_grad_norm=0.1, **common)).params, 0)
 
 
-def test_tests_send_the_closed_form_when_due_and_stop_at_the_cap():
+def test_batch_test_bytes_match_the_closed_form_and_stop_at_max_batch():
     chosen = adaptive((2, 2), {"eta": 1e-3, "every": 2, "max_batch": 30}, steps=4)
     run = Trained(chosen)
     assert list_sizes(run) == [8, 8, 24, 24]

@@ -61,20 +61,20 @@ def plain(chosen: Scenario) -> dict[str, Tensor]:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(1, 1), (2, 1), (3, 2)], ids=str)
-def test_it_is_the_plain_loop(mesh: tuple[int, int], engine: str) -> None:
+def test_training_matches_the_reference_loop(mesh: tuple[int, int], engine: str) -> None:
     chosen = diloco(mesh, engine={"name": engine})
     close(Trained(chosen).params, plain(chosen))
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("mesh", [(4, 1), (2, 2)], ids=str)
-def test_a_plain_mean_after_every_step_of_sgd_is_synchronous_training(mesh: tuple[int, int]) -> None:
+def test_averaging_after_every_sgd_step_equals_synchronous_training(mesh: tuple[int, int]) -> None:
     sgd = {"name": "sgd", "lr": 0.05}
     local = diloco(mesh, 1, {"name": "sgd", "lr": 1.0}, optimizer=sgd)
     close(Trained(local).params, Trained(scenario(mesh, workload=TEACHER, steps=7, optimizer=sgd)).params)
 
 
-def test_replicas_that_never_meet_send_each_other_nothing() -> None:
+def test_replicas_send_nothing_before_the_first_sync() -> None:
     apart = Trained(diloco((3, 2), every=8))
     assert {axis for _, _, axis, *_ in rows(apart)} == {"shards"}
 
@@ -82,9 +82,7 @@ def test_replicas_that_never_meet_send_each_other_nothing() -> None:
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("wire", "size"), [("fp64", 8), ("bf16", 2)])
 @pytest.mark.parametrize("mesh", [(3, 1), (2, 2)], ids=str)
-def test_bytes_between_replicas_are_one_all_reduce_of_the_model_a_meeting(
-    mesh: tuple[int, int], wire: str, size: int
-) -> None:
+def test_each_sync_sends_one_all_reduce_of_the_model(mesh: tuple[int, int], wire: str, size: int) -> None:
     trained = Trained(diloco(mesh, wire={"grads": wire}))
     replicas, shards = mesh
     shapes = [x.shape for x in trained.params.values()]
@@ -95,7 +93,7 @@ def test_bytes_between_replicas_are_one_all_reduce_of_the_model_a_meeting(
         assert sent == (2 * (replicas - 1) * held * size * shards if step % EVERY == 0 else 0)
 
 
-def test_all_have_the_same_after_a_meeting() -> None:
+def test_parameters_are_bitwise_stable_after_a_sync_at_negligible_lr() -> None:
     """To the bit, although three replicas cannot be averaged so: the parameters are what the outer step made."""
     met = Trained(diloco((3, 1), steps=EVERY, dtype="float32"))
     going_on = Trained(diloco((3, 1), steps=EVERY + 1, dtype="float32", optimizer={"name": "adamw", "lr": 1e-30}))
@@ -110,7 +108,7 @@ def test_all_have_the_same_after_a_meeting() -> None:
     [{"name": "sgd", "lr": 1.0}, {"name": "muon", "lr": 0.05}, {"name": "dion", "lr": 0.05, "rank": 2}],
     ids=lambda outer: outer["name"],
 )
-def test_any_rule_may_be_the_outer_one(outer: dict[str, Any]) -> None:
+def test_loss_decreases_with_each_outer_optimizer(outer: dict[str, Any]) -> None:
     """Dion brings replicas together by factors of their changes: fewer bytes, and it still goes downhill."""
     trained = Trained(diloco((4, 1), outer=outer, steps=12))
     assert trained.reports[-1]["train_loss"] < 0.95 * trained.reports[0]["train_loss"]
@@ -120,7 +118,7 @@ def test_any_rule_may_be_the_outer_one(outer: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "method", [{"name": "powersgd", "rank": 2}, {"name": "error_feedback"}], ids=lambda m: m["name"]
 )
-def test_what_replicas_tell_each_other_may_be_compressed(method: dict[str, Any]) -> None:
+def test_compressed_sync_sends_fewer_bytes_and_still_trains(method: dict[str, Any]) -> None:
     plainly, compressed = (
         Trained(diloco((4, 1), steps=12, **more)) for more in ({}, {"compression": {"replicas": method}})
     )
@@ -129,13 +127,13 @@ def test_what_replicas_tell_each_other_may_be_compressed(method: dict[str, Any])
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_it_goes_on_to_the_same_bits(engine: str) -> None:
+def test_resuming_is_exact(engine: str) -> None:
     resumes_to_the_same_bits(half_done(schedule={"name": "diloco", "every": 2}, engine={"name": engine}))
 
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_actors_have_the_bits_of_one_process(cluster: None) -> None:
+def test_ray_equals_inline(cluster: None) -> None:
     inline = Trained(diloco((4, 1), dtype="float32"))
     for actors in (1, 2, 4):
         spread = Trained(diloco((4, 1), dtype="float32", engine={"name": "ray", "actors": actors}))
@@ -145,13 +143,13 @@ def test_actors_have_the_bits_of_one_process(cluster: None) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(2, 1), (2, 2)], ids=str)
-def test_a_plan_has_the_bytes_of_the_run(mesh: tuple[int, int]) -> None:
+def test_plan_matches_the_ops_of_the_run(mesh: tuple[int, int]) -> None:
     chosen = diloco(mesh, workload=GPT)
     assert list(plan(chosen).ops) == Trained(chosen).ops
 
 
 @pytest.mark.slow
-def test_a_plan_carries_out_equal_steps_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plan_skips_repeated_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 500: the first two and the last two. A rule that reads its counter (here to average buffers) is followed."""
     carried_out = []
     step = LockstepBlock.step
@@ -164,13 +162,13 @@ def test_a_plan_carries_out_equal_steps_once(monkeypatch: pytest.MonkeyPatch) ->
     assert carried_out == [1, 2, 3, 4, 5]
 
 
-def test_a_plan_says_where_its_steps_have_too_few_meetings() -> None:
+def test_plan_notes_a_step_count_that_ends_between_syncs() -> None:
     for steps, every in ((1, 3), (4, 3), (3, 3)):
         lines = plan(diloco((2, 1), every, steps=steps)).notes
         assert [f"--set steps={every}" in line for line in lines] == [True] * (steps != every)
 
 
-def test_demo_weighs_changes_by_the_outer_learning_rate() -> None:
+def test_demo_scales_updates_by_the_outer_learning_rate() -> None:
     """By none at all, nothing would ever move."""
     trained = Trained(diloco((2, 1), steps=EVERY, compression={"replicas": {"name": "demo"}}))
     initial = build_task(diloco((2, 1))).initial()
@@ -191,6 +189,6 @@ def test_an_outer_optimizer_may_be_set_key_by_key() -> None:
     assert other.outer == Muon(lr=0.02)
 
 
-def test_a_plan_counts_what_compressing_changes_takes() -> None:
+def test_plan_includes_outer_compression_time() -> None:
     planned = plan(diloco((2, 1), 1, steps=1, compression={"replicas": {"name": "powersgd", "rank": 2}}))
     assert planned.compressing >= planned.busy["outer_sync"] > 0

@@ -41,7 +41,7 @@ def losses(chosen: Scenario) -> list[tuple[float, ...]]:
     return [tuple(report[key] for key in ("val_loss", "val_loss_each") if key in report) for report in reports]
 
 
-def test_each_replica_is_judged_as_it_is() -> None:
+def test_each_mode_averages_the_per_replica_losses() -> None:
     """Held to the parameters that workers hold; after their meeting all have the same."""
     chosen = scenario(DILOCO, "each")
     task = build_task(chosen)
@@ -59,7 +59,7 @@ def test_each_replica_is_judged_as_it_is() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [{"replicas": 4}, {"replicas": 2, "shards": 2}], ids=str)
-def test_both_are_what_each_is_by_itself(mesh: dict[str, int]) -> None:
+def test_both_mode_matches_the_mean_and_each_modes(mesh: dict[str, int]) -> None:
     mean, each, both = (losses(scenario(DILOCO, of, mesh=mesh)) for of in ("mean", "each", "both"))
     assert both == [(*one, *other) for one, other in zip(mean, each, strict=True)]
     stacked = losses(scenario(DILOCO, "both", mesh=mesh, engine={"name": "stacked"}))
@@ -67,7 +67,7 @@ def test_both_are_what_each_is_by_itself(mesh: dict[str, int]) -> None:
         assert one == pytest.approx(other, rel=1e-12)
 
 
-def test_a_run_has_both_in_its_table(tmp_path: Path) -> None:
+def test_both_mode_writes_both_losses_to_the_steps_table(tmp_path: Path) -> None:
     """Replicas that gossip; the loss is convex, so that their mean is better than they are."""
     folder = run(scenario("gossip", "both"), tmp_path / "run", progress=False)
     table = pq.read_table(folder / "steps.parquet").to_pydict()
@@ -82,7 +82,7 @@ def ended(folder: Path) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "of"), [(DILOCO, "both"), ("gossip", "each")], ids=["diloco", "gossip"])
-def test_a_run_that_goes_on_has_the_same_losses(schedule: Any, of: str, tmp_path: Path) -> None:
+def test_resumed_run_has_the_same_losses(schedule: Any, of: str, tmp_path: Path) -> None:
     whole = run(scenario(schedule, of, checkpoint={"every": 2}), tmp_path / "whole", progress=False)
     folder = cut(whole, "cut", 2)
     assert resume(folder, {}, progress=False)
@@ -91,7 +91,7 @@ def test_a_run_that_goes_on_has_the_same_losses(schedule: Any, of: str, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("schedule", "of"), [(DILOCO, "both"), ("gossip", "each")], ids=["diloco", "gossip"])
-def test_actors_judge_the_same_to_the_bit(schedule: Any, of: str, tmp_path: Path, warm_actors: None) -> None:
+def test_ray_equals_inline(schedule: Any, of: str, tmp_path: Path, warm_actors: None) -> None:
     """Also where one actor holds two replicas, and where other actors go on."""
     changes: dict[str, Any] = {"mesh": {"replicas": 2, "shards": 2}, "checkpoint": {"every": 2}}
     inline = ended(run(scenario(schedule, of, **changes), tmp_path / "inline", progress=False))
@@ -104,6 +104,6 @@ def test_actors_judge_the_same_to_the_bit(schedule: Any, of: str, tmp_path: Path
     assert ended(folder) == inline
 
 
-def test_replicas_that_never_differ_are_not_judged_one_by_one() -> None:
+def test_each_mode_is_rejected_for_synchronous_training() -> None:
     with pytest.raises(InputError, match=r"evaluation\.of: .*'each'.*'every_step'.*'mean'"):
         scenario("every_step", "each")

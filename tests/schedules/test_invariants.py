@@ -274,7 +274,7 @@ SELECTING = {"sparta", "streaming_diloco"}
 @pytest.mark.parametrize(
     "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]
 )
-def test_a_schedule_trains_a_pipeline_as_it_trains_the_whole_model(name, train):
+def test_pipelined_training_matches_the_unstaged_model(name, train):
     mesh = {"replicas": REPLICAS, "shards": 1}
     staged, whole = train(name, mesh={**mesh, "stages": 2}, accumulate=2), train(name, mesh=mesh, accumulate=2)
     if name in SELECTING:

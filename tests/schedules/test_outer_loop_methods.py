@@ -52,7 +52,7 @@ def test_slowmo_matches_fairscale():
     assert first_elements(trained) == pytest.approx(expected, abs=1e-11)
 
 
-def test_qsr_synchronizes_when_the_authors_code_does():
+def test_qsr_sync_steps_match_the_reference_implementation():
     """``LocalOptimizer`` of hmgxr128/QSR at 0ac44f1, with ``min_h=init_h=4`` and the same learning rates."""
     settings = {"steps": 100, "optimizer": {**SGD, "lr": 0.008}, "lr_schedule": {"warmup": 8, "shape": "cosine"}}
     trained = train({"name": "qsr", "alpha": 0.0175}, **settings)
@@ -102,7 +102,7 @@ def test_lookahead_is_diloco_on_one_replica():
 @pytest.mark.parametrize(
     ("schedule", "resets"), [({**LOCAL, "warmup": 4}, False), ({"name": "slowmo", "every": 3, "momentum": 0}, True)]
 )
-def test_matches_a_plain_loop(schedule, resets):
+def test_post_local_sgd_and_slowmo_match_a_reference_loop(schedule, resets):
     """Post-local SGD, and SlowMo with a reset of the inner optimizer."""
     trained, warmup = train({**schedule, "inner_state": "reset"} if resets else schedule), schedule.get("warmup", 0)
     copies = [{name: x.clone().requires_grad_() for name, x in trained.task.initial().items()} for _ in range(2)]

@@ -39,21 +39,21 @@ def queries_keys_values(wants: str = "qkv") -> tuple[Tensor, ...]:
 
 @pytest.mark.parametrize("wants", ["qkv", "kv", "q", "v"])
 @pytest.mark.parametrize("name", HEADS_FIRST)
-def test_every_fused_attention_costs_its_products(name: str, wants: str) -> None:
+def test_fused_attention_flops_equal_those_of_its_matmuls(name: str, wants: str) -> None:
     products = (1 if "v" in wants else 0) + sum(name in wants for name in "qk") + bool(set(wants) & {"q", "k"})
     expected = Counted(2 * 2 * PAIRS * SIZE, products * 2 * PAIRS * SIZE)
     assert counted(HEADS_FIRST[name], *queries_keys_values(wants)) == expected
 
 
 @pytest.mark.parametrize("name", HEADS_FIRST)
-def test_the_scores_that_a_kernel_computes_again_are_a_fifth_product_for_those_who_ask(name: str) -> None:
+def test_recomputed_attention_scores_add_a_fifth_matmul_on_request(name: str) -> None:
     out = HEADS_FIRST[name](*queries_keys_values())[0]
     with FlopCounter(again=True) as backward:
         out.sum().backward()
     assert backward.flops == 5 * 2 * PAIRS * SIZE
 
 
-def test_sequences_one_after_the_other_cost_as_they_are_long() -> None:
+def test_varlen_attention_flops_follow_the_sequence_lengths() -> None:
     """What nested tensors and ``varlen_attn`` call, forward and backward; on meta all are as long as the longest."""
     ends_q, ends_k = torch.tensor([0, 3, 10]), torch.tensor([0, 5, 6])
     q, k, v = (torch.zeros(tokens, 4, 8) for tokens in (10, 6, 6))
@@ -68,7 +68,7 @@ def test_sequences_one_after_the_other_cost_as_they_are_long() -> None:
             assert FORMULAS[f"{kind}_forward"](Operation(on_meta, None)) == 2 * 2 * 4 * 10 * 5 * 8
 
 
-def test_batches_with_heads_last_cost_the_same() -> None:
+def test_heads_last_attention_has_the_same_flops() -> None:
     heads_last = [x.detach().transpose(1, 2).contiguous().requires_grad_() for x in queries_keys_values()]
     expected = Counted(2 * 2 * PAIRS * SIZE, 4 * 2 * PAIRS * SIZE)
     flash = lambda q, k, v: ATEN._flash_attention_forward(q, k, v, None, None, 16, 24, 0.0, True, False)  # noqa: E731
@@ -76,7 +76,7 @@ def test_batches_with_heads_last_cost_the_same() -> None:
     assert counted(flash, *heads_last) == counted(efficient, *heads_last) == expected
 
 
-def test_a_bias_on_the_scores_wants_their_gradient() -> None:
+def test_attention_bias_gradient_adds_a_backward_matmul() -> None:
     q, k, v = queries_keys_values("v")
     bias = torch.zeros(2, 4, 16, 24, device="meta", dtype=torch.float16, requires_grad=True)
     attend = lambda *given: ATEN._scaled_dot_product_efficient_attention(*given, True)  # noqa: E731
@@ -117,7 +117,7 @@ MODES = {"LSTM": 2, "GRU": 3, "RNN_TANH": 1}
 @pytest.mark.parametrize("still", ["nothing", "weight_hh", "l0", "weight", "x"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.usefixtures("cudnn_backward")
-def test_cudnns_network_costs_what_torch_does_step_by_step(name: str, still: str) -> None:
+def test_cudnn_rnn_flops_match_the_unfused_rnn(name: str, still: str) -> None:
     network = NETWORKS[name]().to("meta")
     for key, value in network.named_parameters():
         value.requires_grad_(still not in key)
@@ -140,7 +140,7 @@ def test_cudnns_network_costs_what_torch_does_step_by_step(name: str, still: str
 # -- products and convolutions under other names -----------------------------------------------------------------------
 
 
-def test_products_of_other_formats() -> None:
+def test_int8_and_fp8_matmul_flops_match_the_formula() -> None:
     meta = torch.device("meta")
     eight = torch.zeros(32, 16, dtype=torch.int8, device=meta)
     assert counted(ATEN._int_mm, eight, eight.T.contiguous()).forward == 2 * 32 * 16 * 32
@@ -159,14 +159,14 @@ def test_products_of_other_formats() -> None:
         ((8, 24), (24, 16), 8 * 24 * 16),
     ],
 )
-def test_grouped_products_cost_what_their_rows_do(left: tuple[int, ...], right: tuple[int, ...], flops: int) -> None:
+def test_grouped_mm_flops_match_the_formula(left: tuple[int, ...], right: tuple[int, ...], flops: int) -> None:
     a, b = (torch.zeros(shape, dtype=torch.bfloat16, device="meta") for shape in (left, right))
     ends = torch.tensor([8, 16, 24], dtype=torch.int32, device="meta") if 2 in (a.ndim, b.ndim) else None
     assert counted(lambda: ATEN._grouped_mm(a, b, ends)).forward == 2 * flops
 
 
 @grouped_mm_in_any_dtype(torch.device("meta"))
-def test_grouped_products_run_on_shapes_in_every_format() -> None:
+def test_grouped_mm_runs_on_meta_in_float32_and_bfloat16() -> None:
     """Torch lets bfloat16 pass only; a plan of a mixture of experts in float32 needs the others."""
     ends = torch.tensor([8, 16, 24], dtype=torch.int32, device="meta")
     for dtype in (torch.float32, torch.bfloat16):
@@ -192,7 +192,7 @@ def test_grouped_mm_meta_kernel_is_restored() -> None:
     "name",
     ["cudnn_convolution", "mkldnn_convolution", "miopen_convolution", "_conv_depthwise2d", "_slow_conv2d_forward"],
 )
-def test_a_backends_convolution_costs_as_torchs(name: str) -> None:
+def test_backend_convolution_flops_match_the_formula(name: str) -> None:
     given, weight = x(2, 4, 6, 6), x(8, 2, 3, 3)
     out = torch.zeros(2, 8, 4, 4)
     assert FORMULAS[name](Operation({"self": given, "weight": weight}, out)) == 2 * out.numel() * 2 * 9
@@ -200,7 +200,7 @@ def test_a_backends_convolution_costs_as_torchs(name: str) -> None:
     assert FORMULAS["cudnn_convolution_transpose"](Operation(turned, None)) == 2 * given.numel() * 4 * 9
 
 
-def test_time_batch_channel_convolution() -> None:
+def test_conv_tbc_flops_match_the_formula() -> None:
     assert counted(torch.conv_tbc, x(7, 2, 4), x(3, 4, 8), x(8)).forward == 2 * 5 * 2 * 8 * 3 * 4
 
 
@@ -208,7 +208,7 @@ def test_time_batch_channel_convolution() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Sparse")
-def test_of_a_sparse_matrix_only_the_stored_numbers_count() -> None:
+def test_sparse_matmul_counts_only_stored_elements() -> None:
     """Three numbers of 25 are stored, and each meets a row of 4; so does its gradient, where it has one."""
     places = torch.tensor([[0, 1, 2], [1, 0, 3]])
 
@@ -222,7 +222,7 @@ def test_of_a_sparse_matrix_only_the_stored_numbers_count() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
-def test_nested_tensors_cost_as_their_pieces_do() -> None:
+def test_nested_tensor_flops_are_the_sum_over_components() -> None:
     """Two sequences of 2 and 3 tokens, 2 heads of 2."""
 
     def attend(pieces: Tensor, weight: Tensor) -> Tensor:

@@ -123,7 +123,7 @@ def test_keys_that_only_a_constructor_or_the_model_reads_take_effect(workload, t
     assert config_of(tmp_path, {"rope_theta": 50.0}).rope_parameters["rope_theta"] == 50.0
 
 
-def test_a_text_model_within_a_saved_one_can_lose_layers(workload, tmp_path):
+def test_nested_text_config_override_reduces_the_layer_count(workload, tmp_path):
     from transformers import AutoConfig
 
     config = ARCHITECTURES["gemma3"].config | {"text_config": LLAMA | {"num_hidden_layers": 3}}
@@ -136,7 +136,7 @@ def test_a_text_model_within_a_saved_one_can_lose_layers(workload, tmp_path):
     ("config", "message"),
     [({"text_config": {"hiden_size": 8}}, "'text_config.hiden_size'"), ({"head_dim": 8}, "'text_config.head_dim'")],
 )
-def test_a_misplaced_key_of_a_multimodal_model_is_named(workload, config, message):
+def test_invalid_multimodal_config_key_is_named_in_the_error(workload, config, message):
     with pytest.raises(InputError, match=rf"workload\.config.*{message}"):
         workload("llava", config=config).size()
 

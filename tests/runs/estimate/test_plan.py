@@ -111,13 +111,13 @@ def same_as_run(scenario: Scenario, folder: Path) -> None:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES)
-def test_a_plan_is_the_ledger_and_the_times_of_the_run(case: str, tmp_path: Path) -> None:
+def test_plan_matches_the_ledger_and_times_of_the_run(case: str, tmp_path: Path) -> None:
     same_as_run(base(**CASES[case]), tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["quickstart", "custom_model", "wan_regions"])
-def test_a_scenario_file_is_planned_as_it_runs(file: str, tmp_path: Path) -> None:
+def test_plan_matches_the_run_for_scenario_files(file: str, tmp_path: Path) -> None:
     small = QUICKSTART if file != "custom_model" else ["workload.batch=4"]
     same_as_run(load_scenario(f"{ROOT}/scenarios/{file}.py", ["steps=2", "engine.name=inline", *small]), tmp_path)
 
@@ -144,7 +144,7 @@ def dealt(count: int, owners: int) -> int:
 
 
 @pytest.mark.slow
-def test_dion_sends_what_its_card_says() -> None:
+def test_dion_bytes_match_the_closed_form() -> None:
     """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, padding included."""
     shards, b = 64, 2
     planned = at_8b(shards, optimizer={"name": "dion", "lr": 0.1, "rank_fraction": 0.25})
@@ -158,7 +158,7 @@ def test_dion_sends_what_its_card_says() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "share"), [("owner", 2 / 8), ("gather", 1)])
-def test_muon_sends_what_its_card_says(form: str, share: float) -> None:
+def test_muon_bytes_match_the_closed_form(form: str, share: float) -> None:
     """Muon sends 2 (F-1)/F^2 m n b in the owner form and (F-1)/F m n b in the gather form."""
     shards, b = 8, 2
     planned = at_8b(shards, optimizer={"name": "muon", "lr": 0.1, "form": form})
@@ -203,7 +203,7 @@ def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
         pytest.param(0.5, "all_to_all", marks=pytest.mark.slow),
     ],
 )
-def test_the_order_of_step_times_at_17_billion_on_eight_a40_is_the_papers(share: float, how: str) -> None:
+def test_step_time_ranking_at_17b_on_8_a40_matches_the_paper(share: float, how: str) -> None:
     """arXiv 2605.16341: Orth-Dion a little slower than Dion, Ada-Orth-Dion (rank times 0.93) between, Muon slowest.
 
     So it is up to a quarter of the full rank.
@@ -233,7 +233,7 @@ def test_the_order_of_step_times_at_17_billion_on_eight_a40_is_the_papers(share:
 # -- limits ---------------------------------------------------------------------------------------------------------
 
 
-def test_what_steers_by_values_is_refused_by_name() -> None:
+def test_value_dependent_optimizer_and_async_schedule_are_rejected() -> None:
     from simdist.errors import InputError
 
     with pytest.raises(InputError, match=r"'pytorch_optimizer:Prodigy'.*tensor values"):
@@ -242,7 +242,7 @@ def test_what_steers_by_values_is_refused_by_name() -> None:
         plan(base(schedule={"name": "async_server"}, **{"mesh.replicas": 3}))
 
 
-def test_a_compressed_rule_with_memory_is_planned_in_its_later_steps_too() -> None:
+def test_ef21_muon_plan_distinguishes_the_dense_first_step() -> None:
     rule = EF21Muon(lr=0.1, codec="topk(fraction=0.5)", start="dense")
     ops = plan(base(**{"mesh.replicas": 3}).model_copy(update={"optimizer": rule})).ops
     assert ops[0] != ops[1] == ops[2]
@@ -275,7 +275,7 @@ assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss < 4e6
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
 
 
-def test_parameters_are_those_published() -> None:
+def test_preset_parameter_counts_match_published_values() -> None:
     for name, preset in presets.items():
         specs = [*preset.model.root_specs(), *preset.model.block_specs("") * preset.model.depth]
         assert sum(prod(spec.shape) for spec in specs) == preset.parameters, name

@@ -84,7 +84,9 @@ def computing(folder: Path, *purposes: str) -> float:
 
 
 @given(half=st.floats(4.0, 14.0), useful=st.floats(0.1, 1.0), free=st.floats(1.0, 1.5), steep=st.floats(0.5, 3.0))
-def test_the_least_bandwidth_is_found_to_one_percent(half: float, useful: float, free: float, steep: float) -> None:
+def test_search_finds_the_minimum_bandwidth_within_one_percent(
+    half: float, useful: float, free: float, steep: float
+) -> None:
     """T(B) = F (1 + (B0 / B)^steep) is at most T from B0 / (T / F - 1)^(1 / steep) on."""
     allowed = {target: useful / target for target in UTILIZATION_TARGETS} | {
         1 + more: free * (1 + more) for more in SLOWDOWN_TARGETS
@@ -109,7 +111,7 @@ def test_the_least_bandwidth_is_found_to_one_percent(half: float, useful: float,
             assert true * (1 - 1e-9) <= bandwidth <= true * SEARCH_TOLERANCE * (1 + 1e-9)
 
 
-def test_the_case_of_the_guide() -> None:
+def test_search_matches_the_documented_example() -> None:
     """3 s forward and backward, 1 s of optimizer, 8 Gbit with nothing hidden (docs/time.md)."""
     found = search_bandwidths(lambda bandwidth: 4 + 8e9 / bandwidth, 3.0, 4.0)
     assert found.needed[0.5] == pytest.approx(4e9, rel=SEARCH_TOLERANCE - 1)
@@ -118,7 +120,7 @@ def test_the_case_of_the_guide() -> None:
 
 
 @given(dip=st.integers(8, 20))
-def test_where_more_bandwidth_hurts_the_last_crossing_counts(dip: int) -> None:
+def test_search_returns_the_last_crossing_of_a_non_monotonic_curve(dip: int) -> None:
     def seconds(bandwidth: float) -> float:
         return 3.0 if abs(math.log10(bandwidth / BANDWIDTH_GRID[dip])) < 0.2 or bandwidth < 1e5 else 1.0
 
@@ -127,7 +129,7 @@ def test_where_more_bandwidth_hurts_the_last_crossing_counts(dip: int) -> None:
         assert bandwidth == pytest.approx(BANDWIDTH_GRID[dip] * 10**0.2, rel=SEARCH_TOLERANCE - 1)
 
 
-def test_no_bandwidth_is_priced_twice() -> None:
+def test_search_simulates_each_bandwidth_once() -> None:
     asked: list[float] = []
 
     def seconds(bandwidth: float) -> float:
@@ -142,7 +144,7 @@ def test_no_bandwidth_is_priced_twice() -> None:
 
 
 @pytest.mark.slow
-def test_one_exchange_at_no_latency_has_a_closed_form(tmp_path: Path) -> None:
+def test_required_bandwidth_at_zero_latency_matches_the_closed_form(tmp_path: Path) -> None:
     """T = U + O + V / B with U useful seconds, O of the optimizer and V bits: T <= M from B = V / (M - U - O) on."""
     folder = trained(tmp_path / "run")
     summary = json.loads((folder / "summary.json").read_text())
@@ -184,7 +186,7 @@ NETWORKS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
-def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp_path: Path) -> None:
+def test_retiming_at_the_required_bandwidth_meets_the_target(name: str, tmp_path: Path) -> None:
     folder = trained(tmp_path / "run", **NETWORKS[name])
     (row,) = table_of(folder).rows
     free = retimed(folder, tmp_path / "free", "network={topology: star, bandwidth: 1000000Tbit/s, latency: 0}")
@@ -210,7 +212,7 @@ def test_a_retiming_at_the_stated_bandwidth_takes_the_stated_time(name: str, tmp
 # with plans chosen anew for each bandwidth it takes several times as long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*(name for name in NETWORKS if name != "auto"), pytest.param("auto", marks=SLOW)])
-def test_what_an_optimizer_computes_never_lowers_the_bandwidth_that_is_needed(name: str, tmp_path: Path) -> None:
+def test_optimizer_compute_never_lowers_the_required_bandwidth(name: str, tmp_path: Path) -> None:
     """The same recording with an optimizer that takes 3 and 50 times as long."""
     folder = trained(tmp_path / "run", **NETWORKS[name])
     recorded = json.loads((folder / "program.json").read_text())
@@ -232,7 +234,7 @@ def test_what_an_optimizer_computes_never_lowers_the_bandwidth_that_is_needed(na
 
 
 @pytest.mark.slow
-def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
+def test_redundant_muon_compute_does_not_count_as_utilization(tmp_path: Path) -> None:
     """Every worker repeats Muon's Newton-Schulz on gathered matrices: the same model, and twice AdamW's step.
 
     With all computing counted as useful such a Muon needed half of AdamW's bandwidth for 75 %.
@@ -259,7 +261,7 @@ def test_a_wasteful_optimizer_does_not_look_thrifty(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_second_forward_pass_is_no_useful_work() -> None:
+def test_activation_recomputation_does_not_count_as_utilization() -> None:
     """With activation checkpointing steps take longer and needs are greater; earlier versions merged the two passes."""
     base = override(load("scenarios/quickstart.py"), {"steps": 2, "accumulate": 2})
     once, twice = (plan(override(base, {"activation_checkpointing": kind})) for kind in ("none", "full"))
@@ -289,7 +291,7 @@ def _merged(step: StepOps) -> StepOps:
     return tuple(one(wave) for wave in step)
 
 
-def test_latency_and_unequal_workers_forbid_targets_whatever_the_bandwidth(tmp_path: Path) -> None:
+def test_straggler_caps_utilization_at_any_bandwidth(tmp_path: Path) -> None:
     folder = trained(tmp_path / "run", compute={**COMPUTE, "speeds": {0: 0.25}})
     (row,) = table_of(folder).rows
     useful, all_of_it = computing(folder, "forward", "backward"), computing(folder, "forward", "backward", "optimizer")
@@ -306,7 +308,7 @@ def test_one_worker_needs_no_bandwidth(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_runs_that_differ_in_values_only_are_priced_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_with_the_same_ops_share_one_bandwidth_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     priced: list[float] = []
 
     def counted(seconds: Callable[[float], float], useful: float, free: float) -> UtilizationCurve:
@@ -323,7 +325,7 @@ def test_runs_that_differ_in_values_only_are_priced_once(tmp_path: Path, monkeyp
     assert len(priced) == 2
 
 
-def test_a_recording_that_names_no_passes_is_left_out(tmp_path: Path) -> None:
+def test_recording_without_forward_or_backward_ops_is_omitted(tmp_path: Path) -> None:
     folder = trained(tmp_path / "run")
     program = (folder / "program.json").read_text()
     (folder / "program.json").write_text(program.replace('"forward"', '"work"').replace('"backward"', '"work"'))
@@ -340,7 +342,7 @@ def row(label: str, free: float, bits: float, samples: float = 1.0) -> Utilizati
     return UtilizationCurve(label, 1.0, free, curve, {0.5: 1e6}, {0.1: 1e6}, samples=samples)
 
 
-def test_speeds_are_samples_a_second_over_the_fastest_s() -> None:
+def test_speeds_are_throughput_relative_to_the_fastest_run() -> None:
     """1 s and 1e9 bits for one sample, 2 s and 1e8 bits for one and a half: level at 1.7 Gbit/s."""
     one, other = row("one", 1.0, 1e9), row("other", 2.0, 1e8, samples=1.5)
     speeds = UtilizationTable([one, other], {}).tables()[-1]
@@ -355,7 +357,7 @@ def test_speeds_are_samples_a_second_over_the_fastest_s() -> None:
 
 
 @pytest.mark.slow
-def test_speeds_of_other_models_are_not_compared(tmp_path: Path) -> None:
+def test_speeds_of_different_models_are_not_compared(tmp_path: Path) -> None:
     """Batches may differ, as samples are counted; models may not."""
     trained(tmp_path / "runs" / "one")
     larger = {"name": "teacher", "rows": 16, "columns": 8, "matrices": 2, "batch": 64}
@@ -370,7 +372,7 @@ def test_speeds_of_other_models_are_not_compared(tmp_path: Path) -> None:
     assert len(other.tables()) == 2
 
 
-def test_what_never_means_is_said_where_it_stands() -> None:
+def test_unreachable_target_adds_a_table_note() -> None:
     met, missed = row("met", 1.0, 1e9), replace(row("missed", 1.0, 1e9), needed={0.5: None})
     assert UtilizationTable([met], {}).tables()[0].note == ""
     assert "never: latency" in UtilizationTable([met, missed], {}).tables()[0].note

@@ -50,7 +50,7 @@ def refused(call: Call, folder: Path, *command: Any) -> str:
 
 
 @pytest.mark.slow
-def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swept: Path, tmp_path: Path) -> None:
+def test_plan_and_sweep_reject_each_others_folders(call: Call, swept: Path, tmp_path: Path) -> None:
     scenario = tmp_path / "scenario.yaml"
     assert "already holds a sweep" in refused(call, swept, "plan", scenario, OVER)
     assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
@@ -63,7 +63,7 @@ def test_plans_and_trained_points_are_never_taken_for_each_other(call: Call, swe
 
 @pytest.mark.parametrize("how", [["--set=checkpoint.every=1"], ["--set=engine={name: ray, actors: 1}"]], ids=str)
 @pytest.mark.slow
-def test_an_unfinished_point_goes_on_however_it_is_carried_out(
+def test_unfinished_point_resumes_with_other_execution_settings(
     call: Call, swept: Path, tmp_path: Path, how: list[str]
 ) -> None:
     shutil.copytree(swept / "seed=0", tmp_path / "whole")
@@ -79,7 +79,7 @@ def test_an_unfinished_point_goes_on_however_it_is_carried_out(
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("parallel", [[], ["--parallel=2"]], ids=["one by one", "side by side"])
-def test_points_of_others_are_refused_before_anything_is_run(
+def test_conflicting_point_folders_are_rejected_before_running(
     call: Call, swept: Path, tmp_path: Path, parallel: list[str]
 ) -> None:
     sweep = ("sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2", *parallel)
@@ -95,7 +95,7 @@ def test_points_of_others_are_refused_before_anything_is_run(
     assert re.search(r"seed=0'.*did not create", refused(call, swept, *sweep))
 
 
-def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) -> None:
+def test_symlinked_point_is_rejected_unless_finished(call: Call, swept: Path, tmp_path: Path) -> None:
     """A finished one is taken; an unfinished or empty folder elsewhere may be somebody's."""
     sweep = ("sweep", tmp_path / "scenario.yaml", "--quiet", OVER)
     elsewhere = (swept / "seed=0").rename(tmp_path / "elsewhere")
@@ -109,9 +109,7 @@ def test_no_run_goes_on_through_a_link(call: Call, swept: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
-    call: Call, swept: Path, tmp_path: Path
-) -> None:
+def test_runs_saved_without_a_label_can_be_skipped_resumed_and_retimed(call: Call, swept: Path, tmp_path: Path) -> None:
     """``label`` came later than runs that people have; one that is given now makes no other run of them either."""
     unfinished(swept, "seed=1")
     for run in (swept / "seed=0", swept / "seed=1"):
@@ -128,7 +126,7 @@ def test_runs_of_before_a_key_was_there_are_skipped_gone_on_with_and_priced(
     assert "resuming after step 4" in news
 
 
-def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, tmp_path: Path) -> None:
+def test_copied_point_with_an_edited_scenario_is_rejected(call: Call, swept: Path, tmp_path: Path) -> None:
     shutil.copytree(swept / "seed=0", swept / "seed=2")
     file = swept / "seed=2" / "scenario.yaml"
     file.write_text(file.read_text().replace("\nseed: 0", "\nseed: 2"))
@@ -137,7 +135,7 @@ def test_a_copied_point_is_not_taken_for_a_trained_one(call: Call, swept: Path, 
 
 
 @pytest.mark.slow
-def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_it(
+def test_run_copied_into_a_point_folder_mid_sweep_is_rejected(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = running.run
@@ -154,7 +152,7 @@ def test_what_comes_into_a_points_place_while_a_sweep_goes_on_is_not_taken_for_i
 
 
 @pytest.mark.slow
-def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
+def test_sweep_fails_without_writing_if_its_folder_is_moved(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = running.run
@@ -175,7 +173,9 @@ def test_a_sweep_whose_folder_is_moved_writes_into_no_other(
 
 
 @pytest.mark.slow
-def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retime_waits_for_the_folder_lock_until_the_timeout(
+    call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = swept / "seed=0"
     (run / "retimed").mkdir()
     command = ("retime", run, "--set=network.latency=9ms")
@@ -189,7 +189,7 @@ def test_two_retimings_at_once_both_end(call: Call, swept: Path, monkeypatch: py
     assert (status, "another process" in news) == (2, True)
 
 
-def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path: Path) -> None:
+def test_sweep_warns_if_data_changed_between_points(call: Call, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("the quick brown fox " * 200)
     workload = {"name": "byte_gpt", "width": 8, "depth": 1, "heads": 1, "context": 8, "batch": 1}
     scenario = {
@@ -204,14 +204,14 @@ def test_a_sweep_says_when_data_changed_between_its_points(call: Call, tmp_path:
     assert re.search(r"warning: .*data changed.*\(seed=0, seed=2\)", out)
 
 
-def test_a_sweep_has_one_writer(call: Call, swept: Path, tmp_path: Path) -> None:
+def test_locked_sweep_folder_is_rejected(call: Call, swept: Path, tmp_path: Path) -> None:
     with lock_folder(swept):
         news = refused(call, swept, "sweep", tmp_path / "scenario.yaml", "--over=seed=0,1,2")
     assert re.search(r"swept'.*another process", news)
 
 
 @pytest.mark.slow
-def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_multi_point_plan_resumes(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from simdist.commands import plan_command
     from simdist.runs.estimate import core
 
@@ -237,7 +237,7 @@ def test_plans_of_several_points_go_on(call: Call, tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_a_disk_that_fills_up_between_plans_is_bad_input(
+def test_full_disk_during_plan_raises_an_input_error(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: Any) -> None:
@@ -252,7 +252,9 @@ def test_a_disk_that_fills_up_between_plans_is_bad_input(
     assert call("plan", scenario, OVER, "--out", "planned")[0] == 0
 
 
-def test_an_interrupted_retiming_blocks_nobody(call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_retime_does_not_block_later_commands(
+    call: Call, swept: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from simdist.runs.retime import runner as retiming
 
     run, over = swept / "seed=0", "--over=network.bandwidth=1Mbit/s,2Mbit/s"
@@ -276,7 +278,7 @@ def test_an_interrupted_retiming_blocks_nobody(call: Call, swept: Path, monkeypa
     assert re.search(r"--out: .*swept'.*other files", refused(call, swept, "retime", run, over))
 
 
-def test_what_goes_on_is_the_same_run(call: Call, swept: Path, tmp_path: Path) -> None:
+def test_resumed_point_equals_an_uninterrupted_run(call: Call, swept: Path, tmp_path: Path) -> None:
     shutil.copytree(swept / "seed=1", tmp_path / "whole")
     folder = unfinished(swept, "seed=1")
     assert call("sweep", tmp_path / "scenario.yaml", "--quiet", OVER, "--out", swept)[0] == 0

@@ -91,7 +91,7 @@ def compute_gradients(params, batch, layers=(0, 1, 2)):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", [{}, U_SHAPE], ids=["plain", "U"])
 @pytest.mark.parametrize("clients", [1, 2])
-def test_a_relay_is_centralized_training_on_the_clients_data_in_turn(shape, clients):
+def test_relay_equals_centralized_training_on_each_client_in_turn(shape, clients):
     run = train(slots=1, clients=clients, variant="relay", **shape)
     task = build_task(run.scenario)
     params = {name: nn.Parameter(x) for name, x in task.initial().items()}
@@ -163,7 +163,7 @@ def test_splitfed_v1_equals_fedavg(model, changes, schedule):
         (freeze_body, {**U_SHAPE, "local_loss_steps": 1}, 1, 1, 2),
     ],
 )
-def test_only_what_training_needs_is_sent_and_a_plan_agrees(model, schedule, forward, backward, layers):
+def test_bytes_match_the_closed_form_in_runs_and_plans(model, schedule, forward, backward, layers):
     run = train(model, changes={"wire": {"activations": "bf16"}, "clip_grad_norm": 0.1}, **schedule)
     sent = run.ledger.groupby("purpose").sent_bytes_total.sum()
     weights = 2 * STEPS // EVERY * layers * LAYER
@@ -188,7 +188,7 @@ def test_frozen_parts_take_less_time():
 
 
 @pytest.mark.slow
-def test_the_servers_copies_resume_within_a_round(tmp_path):
+def test_splitfed_v1_resumes_exactly_within_a_round(tmp_path):
     scenario = configure(build_normalized, changes=ADAMW, variant="splitfed_v1", **U_SHAPE)
     stopped = simdist.run(scenario, tmp_path / "run", progress=False, on_step=lambda row: row["step"] == 3)
     resumed, whole = simdist.resume(stopped, progress=False), simdist.run(scenario, progress=False)

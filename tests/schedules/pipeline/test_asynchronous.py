@@ -81,7 +81,7 @@ def float64_scalars():
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("stash", [True, False])
 @pytest.mark.parametrize(("micros", "tied"), [(1, False), (1, True), (2, True)])
-def test_stages_follow_a_loop_with_delayed_weights(micros, tied, stash, tmp_path, float64_scalars):
+def test_training_matches_a_reference_loop_with_delayed_weights(micros, tied, stash, tmp_path, float64_scalars):
     schedule, workload = {"name": "async_pipeline", "stash": stash}, {**DECODER, "tied": tied}
     settings = {"mesh": ONE_BLOCK_EACH, "accumulate": micros, "optimizer": NADAM}
     run = train(tmp_path, steps=6, workload=workload, schedule=schedule, **settings)
@@ -113,7 +113,7 @@ def test_the_recorded_delays_equal_the_formula(micros, tmp_path):
         assert delays.tolist() == [(2 * (3 - stage) + 1) // (2 * micros)] * 3
 
 
-def test_without_learning_the_losses_and_bytes_are_the_synchronous_pipelines(tmp_path):
+def test_losses_and_bytes_match_the_sync_pipeline_at_negligible_lr(tmp_path):
     settings = {"steps": 3, "mesh": {"stages": 3}, "accumulate": 2, "optimizer": {"name": "sgd", "lr": 1e-30}}
     first, second = (train(tmp_path, schedule=name, **settings) for name in ("async_pipeline", "pipeline"))
     assert first.steps.train_loss.tolist() == second.steps.train_loss.tolist()
@@ -146,7 +146,7 @@ def train_mesh(tmp_path, steps=6, **schedule):
 
 
 @pytest.mark.parametrize("correction", ["ema", "weight_update", "avg"])
-def test_delayed_averaging_follows_a_plain_loop(correction, tmp_path):
+def test_delayed_averaging_matches_a_reference_loop(correction, tmp_path):
     steps, delay = 12, 2
     run = train_mesh(tmp_path, steps=steps, delay=delay, correction=correction, constant_exchanges=6, final_rate=0.1)
     task = build_task(run.scenario)
@@ -171,7 +171,7 @@ def test_delayed_averaging_follows_a_plain_loop(correction, tmp_path):
     assert_close(run.parameters, unflatten(w.mean(0)))
 
 
-def test_without_delay_it_is_sparta_and_with_all_parameters_it_is_ddp(tmp_path):
+def test_async_mesh_without_delay_reduces_to_sparta_and_ddp(tmp_path):
     settings = {"steps": 6, "workload": TEACHER, "mesh": {"replicas": 2}}
     sparta = train(tmp_path, **settings, schedule={"name": "sparta", "fraction": 0.3, "selector": "rotation"})
     assert_close(train_mesh(tmp_path, delay=0).parameters, sparta.parameters)
@@ -214,7 +214,7 @@ def test_the_delay_hides_the_averaging():
     assert count_exposed(0) == pytest.approx(math.ceil(0.05 * 256) * 64 / 1e7)
 
 
-def test_the_rate_ends_at_its_final_value():
+def test_correction_rate_decays_to_its_final_value():
     rates = [AsyncMesh().compute_rate(merge, 3010) for merge in (0, 999, 1999, 2999)]
     assert rates == pytest.approx([0.5, 0.5, 0.255, 0.01])
 

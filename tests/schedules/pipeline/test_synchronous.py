@@ -128,7 +128,7 @@ def test_messages_queue_on_a_slow_link_while_latency_overlaps():
 
 
 @pytest.mark.parametrize(("order", "expected"), [("gpipe", "FFFFFBBBBB"), ("1f1b", "FFFBFBFBBB")])
-def test_the_order_of_passes(order, expected):
+def test_forward_and_backward_order_matches_the_schedule(order, expected):
     log = plan_equal_stages(order, 4, 5).recording
     ops = [op for wave in log.wave_indices[1] for op in log.waves[wave] if isinstance(op, ComputeOp)]
     assert "".join(op.purpose[0].upper() for op in ops if op.purpose != "optimizer") == expected

@@ -71,7 +71,9 @@ CASES = [
 @pytest.mark.cover(1)
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("name", "kind", "plan"), CASES)
-def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_set_times_match_per_round_simulation(
+    name: str, kind: str, plan: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Counts, clusters, kinds of clusters and turns are ways to compute less, not something else."""
     carried = GlooRing() if plan == "gloo_ring" else collectives_named(plan)
     assert isinstance(carried, Plan)
@@ -105,7 +107,7 @@ def test_a_plan_takes_as_long_as_its_rounds(name: str, kind: str, plan: str, mon
     late=st.integers(0, 1),
     data=st.data(),
 )
-def test_turning_sizes_are_steps_with_the_sizes_rolled(
+def test_time_rotation_matches_segments_with_rolled_sizes(
     name: str, kind: str, hop: int, late: int, data: st.DataObject
 ) -> None:
     where, groups = network(name), GROUPS[kind]
@@ -123,7 +125,7 @@ def test_turning_sizes_are_steps_with_the_sizes_rolled(
 
 @pytest.mark.parametrize("op", ["all_reduce", "all_gather", "reduce_scatter"])
 @pytest.mark.parametrize("payload", [12_000, 12_007])
-def test_a_turn_says_what_the_moves_say(op: str, payload: int) -> None:
+def test_ring_size_rotation_matches_its_messages(op: str, payload: int) -> None:
     phases = Ring().phases(op, payload, 12, 0)
     assert phases
     for phase in phases:
@@ -134,7 +136,7 @@ def test_a_turn_says_what_the_moves_say(op: str, payload: int) -> None:
             np.testing.assert_array_equal(size, sizes[(np.arange(12) - hop * (step + late)) % 12])
 
 
-def test_like_clusters_are_drained_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_identical_clusters_are_drained_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A ring over 256 hosts of 8 workers: 511 rounds of 2048 messages, but few rows of sizes within a host."""
     from simdist.timing.collectives import route_sets as module
 
@@ -151,7 +153,7 @@ def test_like_clusters_are_drained_once(monkeypatch: pytest.MonkeyPatch) -> None
     assert len(drains) <= 2 * 7
 
 
-def test_the_book_forgets() -> None:
+def test_route_cache_evicts_above_its_memory_limit() -> None:
     """A pairwise exchange has other lanes in every round: they are not all kept."""
     book = RouteCache(Star().network(64))
     book._REMEMBERED = 1_000_000
@@ -166,7 +168,7 @@ LOOKED_AT = ["fat-tree", "ecmp"]
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_messages_of_one_size_are_seldom_looked_at(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uniform_messages_are_timed_from_counts_on_most_topologies(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody to everybody: mostly counts decide."""
     monkeypatch.setattr(route_cache, "MIN_COUNTED_MESSAGES", 1)
     book, groups, course = RouteCache(network(name)), GROUPS["one"], CollectiveProgress(1, 1)
@@ -175,7 +177,7 @@ def test_messages_of_one_size_are_seldom_looked_at(name: str, monkeypatch: pytes
     assert ("exact" in vars(lanes)) == (name in LOOKED_AT)
 
 
-def test_the_book_tells_groups_by_their_size() -> None:
+def test_route_cache_distinguishes_group_sizes() -> None:
     """Two groups of two are not one of four: the same workers in the same order."""
     book, one, other = RouteCache(Star().network(4)), np.array([0]), np.array([1])
     pairs, all_four = (book.get_routes(np.arange(4).reshape(shape), one, other) for shape in ((2, 2), (1, 4)))

@@ -54,7 +54,7 @@ def seconds(
     return StepSimulator(network, mesh, plan, compute).simulate(step).duration
 
 
-def test_each_shape_of_group_is_asked_about_once() -> None:
+def test_selection_is_cached_per_group_shape() -> None:
     """3 x 2 on islands of 3: groups of shards {0, 1} and {4, 5} share an island, {2, 3} does not."""
     asking = Asking(asked=[])
     network = TwoLevel(island_size=3).network(6)
@@ -70,7 +70,7 @@ def test_each_shape_of_group_is_asked_about_once() -> None:
 @pytest.mark.sample(17)
 @pytest.mark.parametrize("name", collectives.names())
 @pytest.mark.parametrize("op", OPS)
-def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str) -> None:
+def test_equivalent_groups_get_the_same_algorithm(name: str, op: str) -> None:
     for mesh in ((2, 4), (4, 2), (8, 1), (1, 8)):
         network = TwoLevel(island_size=4).network(8)
         planner = AlgorithmSelector(network, mesh, collectives_named(name))
@@ -88,7 +88,7 @@ def test_every_group_has_a_plan_and_like_groups_have_the_same(name: str, op: str
 @pytest.mark.sample(38)
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
-def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
+def test_selector_time_estimate_matches_the_simulation(sample: Sample, op: str) -> None:
     asking = Asking(asked=[])
     AlgorithmSelector(sample.network, (1, sample.workers), asking).select_plans("workers", op, 12_345)
     told = asking.asked[0][-1]
@@ -99,7 +99,7 @@ def test_a_choice_is_told_what_a_plan_costs(sample: Sample, op: str) -> None:
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("sample", SMALL.values(), ids=SMALL)
 @pytest.mark.parametrize("op", OPS)
-def test_auto_is_never_slower_than_what_it_chooses_from(sample: Sample, op: str) -> None:
+def test_auto_is_never_slower_than_its_candidates(sample: Sample, op: str) -> None:
     """For one collective with nothing else under way, which is what it prices."""
     network, mesh = sample.network, (1, sample.workers)
     for size in (1000, 10_000_000):
@@ -133,6 +133,6 @@ def test_groups_of_one_shape_share_a_choice_although_their_links_differ() -> Non
     assert len(asking.asked) == 1
 
 
-def test_a_group_of_one_sends_nothing_whatever_the_plan() -> None:
+def test_single_rank_group_takes_no_time_with_any_algorithm() -> None:
     for name in collectives.names():
         assert seconds(Star().network(4), (4, 1), collectives_named(name), "all_reduce", 1000, "shards") == 0.0

@@ -45,7 +45,7 @@ def streams(name: str, members: int, payload: int) -> list[tuple[str, Plan, Stre
 @pytest.mark.parametrize("name", STREAMED)
 @given(members=st.integers(2, 13), payload=st.integers(0, 10**6))
 @settings(max_examples=25)
-def test_connections_carry_what_members_send(name: str, members: int, payload: int) -> None:
+def test_stream_edges_and_bytes_match_the_rounds(name: str, members: int, payload: int) -> None:
     """All of it, between the same members as the rounds: what is rounded up is a byte for each connection."""
     for op, plan, stream in streams(name, members, payload):
         edges = len(stream.edges.source)
@@ -59,7 +59,9 @@ def test_connections_carry_what_members_send(name: str, members: int, payload: i
 @pytest.mark.parametrize("name", STREAMED)
 @given(members=st.integers(2, 13), payload=st.integers(0, 10**9), more=st.floats(0, 1), far=st.floats(0, 1))
 @settings(max_examples=25)
-def test_nothing_is_faster_than_its_links(name: str, members: int, payload: int, more: float, far: float) -> None:
+def test_stream_time_is_bounded_by_and_monotonic_in_link_time(
+    name: str, members: int, payload: int, more: float, far: float
+) -> None:
     """Nor does it gain by slower or longer ones."""
     for _, _, stream in streams(name, members, payload):
         near = np.full(len(stream.edges.source), 1e-6)
@@ -71,7 +73,7 @@ def test_nothing_is_faster_than_its_links(name: str, members: int, payload: int,
 
 @pytest.mark.parametrize("cards", CARDS)
 @pytest.mark.parametrize("op", ["all_reduce", "all_gather", "reduce_scatter"])
-def test_servers_exchange_at_the_sum_of_their_cards(op: str, cards: int) -> None:
+def test_inter_server_bandwidth_is_the_sum_over_nics(op: str, cards: int) -> None:
     """A ring among n sends (n - 1)/n of the payload through each server's cards, twice for an all-reduce."""
     payload = 16 * GB
     sent = (2 if op == "all_reduce" else 1) * 15 / 16 * payload
@@ -82,7 +84,7 @@ def test_servers_exchange_at_the_sum_of_their_cards(op: str, cards: int) -> None
 
 @pytest.mark.parametrize("cards", CARDS)
 @pytest.mark.parametrize("servers", [2, 3, 4])
-def test_each_card_carries_its_share(cards: int, servers: int) -> None:
+def test_ring_load_is_balanced_across_nics(cards: int, servers: int) -> None:
     """Bytes by link: one ring comes and one goes over each card."""
     network = rails(cards).network(8 * servers)
     planner = AlgorithmSelector(network, (1, 8 * servers), collectives_named("ring"))
@@ -100,14 +102,14 @@ def test_each_card_carries_its_share(cards: int, servers: int) -> None:
 
 @pytest.mark.parametrize("topology", [*map(rails, CARDS), Star(workers_per_host=8)], ids=[*map(str, CARDS), "hosts"])
 @pytest.mark.parametrize("plan", ["ring", "double_binary_tree", "nccl"])
-def test_workers_dealt_out_to_servers_exchange_as_fast_as_packed_ones(plan: str, topology: Topology) -> None:
+def test_spread_placement_is_as_fast_as_packed(plan: str, topology: Topology) -> None:
     """A ring in order of workers would leave the server at each of them."""
     dealt = topology.model_copy(update={"placement": "spread"})
     packed, spread = (seconds(one, 16, plan, "all_reduce", GB) for one in (topology, dealt))
     assert spread == pytest.approx(packed, rel=0.01)
 
 
-def test_latency_enters_once_a_level_not_once_a_piece() -> None:
+def test_tree_latency_is_paid_per_level_not_per_chunk() -> None:
     """Two trees of 64, height 6: a thousand pieces more do not wait a thousand times."""
     near, far = (
         seconds(Star(bandwidth=400e9, latency=latency), 64, "double_binary_tree", "all_reduce", GB)
@@ -116,7 +118,7 @@ def test_latency_enters_once_a_level_not_once_a_piece() -> None:
     assert far - near == pytest.approx(12 * 20e-6, rel=0.2)
 
 
-def test_a_tree_with_one_slot_waits_for_receipts() -> None:
+def test_tree_with_one_slot_stalls_on_acknowledgements() -> None:
     far = Star(bandwidth=400e9, latency=1e-3)
     one, eight = (seconds(far, 8, f"double_binary_tree(slots={slots})", "all_reduce", 64 * 2**20) for slots in (1, 8))
     assert one > 4 * eight
@@ -141,7 +143,7 @@ MESHES = [(1, 16), (2, 8), (8, 2), (4, 4), (16, 1)]
     # three of five meshes for each topology, by turns
     [(name, mesh) for at, name in enumerate(TOPOLOGIES) for nth, mesh in enumerate(MESHES) if (at + nth) % 5 % 2 == 0],
 )
-def test_streams_take_the_same_time_in_a_replay(plan: str, name: str, mesh: tuple[int, int]) -> None:
+def test_closed_form_stream_time_matches_the_replay(plan: str, name: str, mesh: tuple[int, int]) -> None:
     step = tuple(
         (CollectiveOp(op, axis, "optimizer", "w", "fp32", payload),)
         for op, payload in (("all_reduce", 10**7), ("all_gather", 10**5), ("all_reduce", 100), ("broadcast", 10**6))
@@ -157,7 +159,7 @@ def test_streams_take_the_same_time_in_a_replay(plan: str, name: str, mesh: tupl
 
 @pytest.mark.parametrize("plan", ["nccl", "ring", "gloo"])
 @pytest.mark.parametrize("op", ["all_reduce", "all_to_all", "reduce_scatter"])
-def test_windows_on_varying_links_take_the_same_time_in_a_replay(plan: str, op: str) -> None:
+def test_closed_form_matches_the_replay_with_jitter_and_slow_start(plan: str, op: str) -> None:
     """What a collective meets of its links is what they carry once its first window has been waited for."""
     network = rails(8, latency=1e-3, jitter={"sigma": 0.3, "every": 0.01}, initial_window=10).network(16)
     step, compute = ((CollectiveOp(op, "replicas", "optimizer", "w", "fp32", 10**7),),), ComputeModel(1.0, (1.0,) * 16)
@@ -168,7 +170,7 @@ def test_windows_on_varying_links_take_the_same_time_in_a_replay(plan: str, op: 
     assert closed == pytest.approx(replayed, rel=1e-12)
 
 
-def test_a_collective_without_messages_beside_groups_that_meet_on_links() -> None:
+def test_empty_collective_is_simulated_when_groups_share_links() -> None:
     """gloo sends nothing for an empty payload, and groups of unlike length have no closed form."""
     places = (22, 3, 0, 9, 8, 23, 17, 10, 16, 11, 5, 19, 18, 13, 1, 14)
     network = rails(8, duplex="half", placement=places).network(16)

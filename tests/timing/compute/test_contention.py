@@ -50,7 +50,7 @@ def by_hand(step: StepOps, policy: Overlap, mesh: tuple[int, int], share: float,
 # -- by hand ----------------------------------------------------------------------------------------------------------
 
 
-def test_fsdp_by_hand() -> None:
+def test_fsdp_contention_matches_the_worked_example() -> None:
     """The example of docs/time.md with a share of 0.5: six of eight collectives hide, and each costs half a second."""
     timing = by_hand(fsdp_step(1, 2), FSDP(), (1, 2), 0.5, None)
     assert timing.duration == pytest.approx(14 + 6 * 0.5, rel=1e-12)
@@ -58,7 +58,7 @@ def test_fsdp_by_hand() -> None:
     assert timing.hidden_comm_seconds == pytest.approx(6 * 0.5, rel=1e-12)
 
 
-def test_ddp_by_hand() -> None:
+def test_ddp_contention_matches_the_worked_example() -> None:
     """Three passes of 4 s, each reduced for 2 s under the next: 1.5 s of these 2 are lost, twice."""
     step = backward_only([2 * SECOND] * 3, 4.0)
     timing = by_hand(step, DDP(bucket=1, first_bucket=1), (2, 1), 0.75, None)
@@ -73,20 +73,20 @@ def test_ddp_by_hand() -> None:
 
 
 @pytest.mark.parametrize(("links", "lost"), [(SECOND / 2, 0.5), (SECOND, 0.5), (2 * SECOND, 0.25), (10 * SECOND, 0.05)])
-def test_slower_networks_take_less_of_a_device(links: float, lost: float) -> None:
+def test_contention_decreases_on_slower_networks(links: float, lost: float) -> None:
     """Through each of two members go 1000 byte/s: all that its links carry, or a half or a tenth of it."""
     timing = by_hand(fsdp_step(1, 2), FSDP(), (1, 2), 0.5, links)
     assert timing.duration == pytest.approx(14 + 6 * lost, rel=1e-9)
 
 
-def test_a_collective_holds_a_device_while_it_waits_for_latency() -> None:
+def test_latency_bound_collective_still_slows_compute() -> None:
     """One byte over 1 s there and 1 s back holds as many multiprocessors as a long message, and as long."""
     step, far = backward_only([1, 1], 10.0), Star(bandwidth=8e9, latency=0.5, window=1e15)
     one, none = (priced(step, DDP(first_bucket=1), (2, 1), share, far, links=5e8, speeds=1.0) for share in (0.5, 0.0))
     assert one.duration - none.duration == pytest.approx(0.5 * 2.0, rel=1e-6)
 
 
-def test_what_nothing_runs_beside_loses_nothing() -> None:
+def test_contention_has_no_effect_without_overlap() -> None:
     for setup, case in SETUPS.items():
         one, none = (priced(recorded(setup), NoOverlap(), case.mesh, share) for share in (1.0, 0.0))
         assert one.duration == none.duration, setup
@@ -127,7 +127,7 @@ def test_more_bandwidth_is_never_slower(setup: str, policy: str) -> None:
 
 @pytest.mark.sample(12)
 @each_case
-def test_all_is_computing_or_exposed(setup: str, policy: str) -> None:
+def test_contention_keeps_compute_time_and_hides_no_more_communication(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
     free, lost = (priced(step, POLICIES[policy], mesh, share) for share in (0.0, 0.6))
     assert lost.compute_seconds == pytest.approx(free.compute_seconds, rel=1e-9)
@@ -144,7 +144,7 @@ def test_all_is_computing_or_exposed(setup: str, policy: str) -> None:
     share=st.sampled_from(SHARES[1:]),
     slow=st.sampled_from([1.0, 2.5]),
 )
-def test_the_closed_evaluation_never_contradicts_the_replay(
+def test_closed_form_matches_the_replay(
     step: StepOps, mesh: tuple[int, int], policy: Overlap, name: str, share: float, slow: float
 ) -> None:
     if suits(policy, mesh):
@@ -155,7 +155,7 @@ def test_the_closed_evaluation_never_contradicts_the_replay(
 
 
 @pytest.mark.slow
-def test_it_is_lost_somewhere() -> None:
+def test_contention_slows_down_some_cases() -> None:
     """So that the laws above do not hold for want of contention."""
     slower = 0
     for setup, policy in CASES:
