@@ -1,8 +1,9 @@
-"""The default suite's sample of a parameter grid covers what it promises."""
+"""The suites' selection of test cases covers what it promises, and their durations add up by file."""
 
 from itertools import combinations, product
 
-from tests.sampling import choose_cases, cover_cases
+from tests.sampling import choose_cases, cover_cases, find_redundant_cases, mark_unsampled_as_slow
+from tests.slowest_files import sum_by_file
 
 GRID = list(product(range(6), "abcd", "xyz", (False, True)))
 
@@ -30,3 +31,50 @@ def test_a_cover_has_every_value_or_every_pair():
         assert [set(column) for column in zip(*sample, strict=True)] == [set(c) for c in zip(*grid, strict=True)]
         assert len(sample) < 10
         assert collect_pairs(grid[index] for index in cover_cases(grid, 2)) == collect_pairs(grid)
+
+
+MARKED = """
+import pytest
+
+each = lambda name: pytest.mark.parametrize(name, range(3))
+
+@pytest.mark.sample(2)
+@each("a")
+@each("b")
+@each("c")
+def test_grid(a, b, c): pass
+
+@each("a")
+@each("b")
+def test_pairs(a, b): pass
+
+@pytest.mark.exhaustive(keep=["^1$"])
+@each("a")
+def test_kept(a): pass
+
+@pytest.mark.exhaustive
+def test_variant(): pass
+"""
+
+
+def test_markers_select_the_cases_of_each_suite(pytester):
+    pytester.makeini("[pytest]\nmarkers =\n sample\n exhaustive\n slow")
+    items = pytester.getitems(MARKED)
+    redundant = find_redundant_cases(items)
+    kept = [item for item in items if item not in redundant]
+    mark_unsampled_as_slow(kept)
+    grid = [item for item in kept if item.originalname == "test_grid"]
+    assert len(grid) < 14
+    assert collect_pairs(tuple(item.callspec.params.values()) for item in grid) == collect_pairs(
+        product(range(3), repeat=3)
+    )
+    assert sum(item.get_closest_marker("slow") is None for item in grid) == 2
+    assert sum(item.originalname == "test_pairs" for item in kept) == 9
+    assert [item.name for item in kept if item.originalname in ("test_kept", "test_variant")] == ["test_kept[1]"]
+
+
+def test_durations_add_up_by_file_over_reports(tmp_path):
+    for name, cases in {"quick": [("a.py", 1), ("b.py", 2)], "slow": [("a.py", 4), ("a.py", 0.5)]}.items():
+        rows = "".join(f'<testcase file="{file}" time="{time}"/>' for file, time in cases)
+        (tmp_path / name).write_text(f"<testsuites><testsuite>{rows}</testsuite></testsuites>")
+    assert sum_by_file(tmp_path.iterdir()).most_common() == [("a.py", 5.5), ("b.py", 2)]
