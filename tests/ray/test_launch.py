@@ -25,6 +25,7 @@ import os, signal, subprocess, sys, time
 from pathlib import Path
 import simdist, torch, torch.distributed as dist
 
+assert not signal.pthread_sigmask(signal.SIG_BLOCK, ()), "the script inherited blocked signals"
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 Path(f"{os.getpid()}.pid").touch()
@@ -98,7 +99,7 @@ def test_results_equal_those_of_the_local_host(tmp_path: Path, capfd: pytest.Cap
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="finds processes through /proc")
 @pytest.mark.usefixtures("cluster")
-def test_a_killed_actor_is_named_and_leaves_the_steps_but_no_process(tmp_path: Path) -> None:
+def test_killed_actor_is_reported_and_leaves_no_process(tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"actor 1\b.* 3 to 3"):
         launch(tmp_path, "run", "kill-actor", changes={"engine.name": "ray", "engine.workers_per_actor": 3})
     assert len(read_results(tmp_path / "run")[0]) == 3
