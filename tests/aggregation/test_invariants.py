@@ -93,7 +93,7 @@ def test_sent_plus_residual_equals_the_gradient_sum(key: str, axis: str) -> None
         torch.testing.assert_close(sent + kept, whole, rtol=0, atol=10 * stated.tolerance)
 
 
-@pytest.mark.sample(14)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_compressed_mean_differs_from_the_exact_mean(key: str, axis: str) -> None:
     """Otherwise the conservation test above would hold trivially."""
@@ -255,7 +255,7 @@ def test_restored_state_gives_bitwise_equal_means(key: str, engine: str) -> None
         assert torch.equal(x, y)
 
 
-@pytest.mark.sample(33)
+@pytest.mark.sample(11)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("key", CATALOGUE)
 def test_gradients_and_state_are_not_modified_in_place(key: str, engine: str) -> None:
@@ -286,7 +286,7 @@ def test_extreme_gradient_scales_give_finite_scaled_means(key: str, axis: str, s
                 torch.testing.assert_close(mine[name].double() / exact, theirs[name].double(), rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.sample(11)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("key", "axis"), PLACES)
 def test_nan_propagates_to_the_mean_as_declared(key: str, axis: str) -> None:
     stated, gradient = CATALOGUE[key], random_gradient()

@@ -86,7 +86,7 @@ def ours(method: PowerSGD, factors: list[dict[str, Tensor]]) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", VARIANTS)
-def test_gradients_are_those_of_pytorchs_hook(hook: list[dict[str, Any]], key: str) -> None:
+def test_gradients_match_pytorchs_hook(hook: list[dict[str, Any]], key: str) -> None:
     settings, theirs = VARIANTS[key], [ranks[key] for ranks in hook]
     rank, cold = settings["matrix_approximation_rank"], not settings.get("warm_start", True)
     # DDP's buckets begin with the parameters whose gradients are ready first: the last ones
@@ -104,8 +104,9 @@ def test_gradients_are_those_of_pytorchs_hook(hook: list[dict[str, Any]], key: s
     assert float((theirs[0]["reduced"][-1]["matrix"] - plain).abs().max()) > 0.1, "the hook does compress"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", VARIANTS)
-def test_the_same_numbers_travel_as_under_pytorchs_hook(hook: list[dict[str, Any]], key: str) -> None:
+def test_payloads_match_pytorchs_hook(hook: list[dict[str, Any]], key: str) -> None:
     rank = VARIANTS[key]["matrix_approximation_rank"]
     method = PowerSGD(rank=rank, start=START, min_rate=RATE)
     compressed = [name for name, shape in SHAPES.items() if method.takes(shape)]

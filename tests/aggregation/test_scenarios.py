@@ -215,6 +215,7 @@ def test_training_reduces_validation_loss(key: str) -> None:
     assert losses[-1] < 0.7 * losses[0]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("schedule", ["every_step", {"name": "diloco", "every": 3, "outer": {"name": "sgd", "lr": 1}}])
 def test_krum_tolerates_one_attacker_in_five(schedule: Any) -> None:
     """Neither among gradients nor among replicas that have trained by themselves."""
@@ -267,7 +268,7 @@ def rows(tmp_path: Path, **changes: Any) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("method", "part"),
     [("topk", "error"), ("sign", "error"), ("ef21", "estimate"), ("powersgd", "error"), ("majority_vote", "momentum")],

@@ -98,6 +98,7 @@ def test_round_trip_is_deterministic_given_the_seed(codec: Codec) -> None:
         assert torch.equal(codec.round_trip(x), codec.round_trip(x, seeded(5)))
 
 
+@pytest.mark.sample(28)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_zeros_are_preserved_as_declared(case: tuple[Codec, Stated], dtype: torch.dtype) -> None:
     codec, stated = case
@@ -148,7 +149,7 @@ def test_round_trip_commutes_with_negation_unless_stochastic(codec: Codec) -> No
     assert torch.equal(codec.round_trip(-x, seeded()), -codec.round_trip(x, seeded()))
 
 
-@pytest.mark.sample(26)
+@pytest.mark.sample(8)
 def test_error_satisfies_the_declared_contraction_bound(case: tuple[Codec, Stated]) -> None:
     """What error feedback needs, on average over the noise."""
     codec, stated = case

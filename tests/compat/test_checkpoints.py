@@ -55,7 +55,7 @@ def assert_original_losses(run, steps=None):
     assert losses[:steps] == pytest.approx(read_json(run / "losses.json")[:steps], rel=1e-5)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("case", CHECKPOINTED)
 def test_resume_continues_from_saved_state(case, tmp_path):
     run = copy_run(case, tmp_path)

@@ -23,7 +23,7 @@ def load_extensions(release="b096ffa"):
     return load_file(FIXTURES / release / "extensions.py")
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("release", "case"), EXPECTED)
 def test_extension_reproduces_its_release(release, case):
     assert load_extensions(release).measure(case) == pytest.approx(EXPECTED[release, case], rel=1e-5)

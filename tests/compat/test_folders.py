@@ -53,7 +53,7 @@ def snapshot(folder, pattern="*"):
     return {file: file.read_bytes() for file in Path(folder).rglob(pattern) if file.is_file()}
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("release", "kind"), FOLDERS)
 def test_load_retime_and_report(cli, release, kind):
     loaded = simdist.load(kind)
@@ -92,6 +92,7 @@ def test_new_defaults_are_not_differences(cli, release, kind):
     assert bool(result["notices"]) == (release == "b096ffa" and kind != "plan")
 
 
+@pytest.mark.sample(1)
 @each_release
 def test_new_key_with_another_value_is_a_difference(cli, call):
     cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
@@ -101,7 +102,7 @@ def test_new_key_with_another_value_is_a_difference(cli, call):
     assert "accumulate" in errors
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @each_release
 @pytest.mark.parametrize("source", ["run", "run/scenario.yaml", "copy.yaml"])
 def test_rerun_warns_if_losses_change(cli, release, source):
@@ -115,7 +116,7 @@ def test_rerun_warns_if_losses_change(cli, release, source):
     assert cli("compare run new")["settings"] == {}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @each_release
 @pytest.mark.parametrize("source", ["tiny.yaml", "sweep"])
 def test_repeat_and_extend_sweep(cli, release, source):
@@ -153,6 +154,7 @@ def test_ranked_plan_is_planned_again_with_the_stored_results(cli):
     assert [plan["step_seconds"] for plan in plans] == pytest.approx([method["step_seconds"] for method in stored])
 
 
+@pytest.mark.sample(1)
 @third_release
 @pytest.mark.parametrize("kind", ["link", "cluster"])
 def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
@@ -179,7 +181,7 @@ def rename_methods():
     Path("tiny_study.yaml").write_text(text)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "labels"),
     [

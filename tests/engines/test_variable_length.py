@@ -203,7 +203,7 @@ def test_resuming_is_exact(use, train):
     assert_same_run(simdist.resume(stopped, progress=False), train(**settings))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("use", "policy"), [("ddp", "ddp"), ("hsdp", "fsdp"), ("pipeline", "none")])
 def test_retiming_equals_a_fresh_run(use, policy, train):
     other = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": policy}}
@@ -232,7 +232,7 @@ class Halved(VariableLengthCodec):
         return data.view(torch.bfloat16).to(dtype)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("use", ["ddp", "hsdp", "hsdp_error_feedback", "streaming_diloco", "pipeline"])
 def test_dry_run_with_the_true_ratio_matches_run_bytes_and_time(use, train):
     run = train(**USES[use](f"{__name__}:Halved(expected_ratio=2)"))

@@ -81,9 +81,19 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.sample(4)
-@pytest.mark.usefixtures("cluster")  # some of them need it
-@pytest.mark.parametrize("name", RUNS)
-def test_a_run_does_what_it_did(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize("name", [name for name in RUNS if not name.endswith("-ray")])
+def test_run_matches_its_record(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    check_record(name, tmp_path, request)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("name", [name for name in RUNS if name.endswith("-ray")])
+def test_run_on_ray_matches_its_record(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    check_record(name, tmp_path, request)
+
+
+def check_record(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     now, file = recorded(RUNS[name], tmp_path), RECORDS / f"{name}.json"
     if request.config.getoption("--rewrite-history"):
         file.write_text(json.dumps(now, indent=2) + "\n")

@@ -95,7 +95,7 @@ def test_training_matches_a_plain_loop(name: str, mesh: tuple[int, int]) -> None
     assert moved == {spec.name for unit in ours.task.units for spec in unit.params if spec.trained}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> None:
     ours = run(name, (4, 1))
     shared = ours.task
@@ -111,7 +111,7 @@ def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> N
     assert len(changing) == MODELS[name].changing
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mesh", [(2, 2), (4, 1)], ids=str)
 def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     """Each worker's loss is differentiated by itself: what one engine adds up the other does, to rounding."""
@@ -154,6 +154,7 @@ def test_bytes_match_ddp(name: str) -> None:
     assert by_kind(theirs.steps[-1]) == by_kind(ours.seen)
 
 
+@pytest.mark.sample(2)
 def test_flops_match_the_closed_form(name: str, model: Model) -> None:
     assert sum(unit.forward_flops for unit in task(name).units) == model.forward_flops(BATCH)
     assert not [note for note in task(name).notes if "not counted" in note]

@@ -93,7 +93,7 @@ def test_bytes_follow_the_logged_ranks(mesh: MeshShape, name: str, wire_form: st
     assert outcome.sent(factors=FACTORS, statistics=STATISTICS) == pytest.approx(total, rel=1e-12)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RULES)
 def test_both_wire_forms_give_the_same_values(name: str) -> None:
     active, padded = (

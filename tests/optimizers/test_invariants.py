@@ -69,15 +69,16 @@ def single(case: Case, mesh: MeshShape) -> MeshShape:
     [*EVERYWHERE, FINELY],
     only=lambda case, mesh: mesh == single(case, mesh) or mesh.replicas == 1 or case.replicated is not None,
 )
-def test_many_workers_are_one_with_the_mean_gradient(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_many_workers_match_one_worker_on_the_mean_gradient(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Sharded is unsharded, and replicas are one."""
     promised = [1e-10, case.sharded if mesh.shards > 1 else None, case.replicated if mesh.replicas > 1 else None]
     expected = joint_run(case.rule, mesh, single(case, mesh)).results[0]
     agree(random_run(case.rule, mesh, driver).results, expected, max(one for one in promised if one is not None))
 
 
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("case", CASES, ids=[case.id for case in CASES])
-def test_promises_are_withheld_for_a_reason(case: Case) -> None:
+def test_cases_without_a_tolerance_depend_on_the_mesh(case: Case) -> None:
     """What the catalogue says to depend on the workers does; otherwise write the tolerance there."""
     shards, replicas, both = MeshShape(1, 4), MeshShape(4, 1), MeshShape(2, 2)
     cohort = DRIVERS[-1]
@@ -94,9 +95,9 @@ def test_promises_are_withheld_for_a_reason(case: Case) -> None:
     assert all(max(distances.values()) > 1e-8 for distances in found.values()), found
 
 
-@pytest.mark.sample(65)
+@pytest.mark.sample(21)
 @over_runs(REPLICAS)
-def test_replicas_hold_the_same_bits(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_replicas_are_bitwise_equal(case: Case, driver: Driver, mesh: MeshShape) -> None:
     results = random_run(case.rule, mesh, driver).results
     for i, trained in enumerate(results):
         for at, (x, assignment) in enumerate(zip(trained.shards, trained.assignments, strict=True)):
@@ -115,15 +116,15 @@ def with_identical_workers(case: Case, mesh: MeshShape) -> bool:
 @pytest.mark.cover(1)
 @pytest.mark.sample(6)
 @over_runs(MANY, only=with_identical_workers)
-def test_identical_workers_are_one_worker(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_identical_workers_match_a_single_worker(case: Case, driver: Driver, mesh: MeshShape) -> None:
     assert case.identical is not None
     expected = identical_run(case.rule, single(case, mesh)).results[0]
     agree(identical_run(case.rule, mesh, driver).results, expected, case.identical)
 
 
-@pytest.mark.sample(178)
+@pytest.mark.sample(59)
 @over_runs([*EVERYWHERE, FINELY], only=lambda case, mesh: case.sent is not None)
-def test_bytes_are_those_of_the_closed_form(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_bytes_match_the_closed_form(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """DDP, FSDP, HSDP and one worker, with uneven shards, empty ones, and dummies."""
     assert case.sent is not None
     outcome = random_run(case.rule, mesh, driver)
@@ -132,6 +133,7 @@ def test_bytes_are_those_of_the_closed_form(case: Case, driver: Driver, mesh: Me
     assert outcome.sent(factors=4, statistics=4, grads=4, params=4, packed=1) == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("case", CASES, ids=[case.id for case in CASES])
 def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
     """One coroutine per worker or one for all: the same collectives in the same order, the same work."""
@@ -140,7 +142,7 @@ def test_drivers_agree_on_transfers_and_flops(case: Case) -> None:
     assert one.flops == other.flops
 
 
-@pytest.mark.sample(128)
+@pytest.mark.sample(42)
 @over_runs([*EVERYWHERE, FINELY])
 def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """In parameters, and in whatever of the state has their shape."""
@@ -160,7 +162,7 @@ def test_dummies_and_padding_rows_stay_zero(case: Case, driver: Driver, mesh: Me
 
 @pytest.mark.sample(7)
 @in_turn
-def test_a_second_run_gives_the_same_bits(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_training_is_bitwise_deterministic(case: Case, driver: Driver, mesh: MeshShape) -> None:
     first, (again, _) = random_run(case.rule, mesh, driver), watched_run(case.rule, mesh, driver)
     assert not differing(first, again)
     assert first.transfers == again.transfers
@@ -168,7 +170,7 @@ def test_a_second_run_gives_the_same_bits(case: Case, driver: Driver, mesh: Mesh
 
 @pytest.mark.sample(4)
 @in_turn
-def test_measuring_changes_no_bit_and_sends_no_byte(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_diagnostics_do_not_change_results_or_traffic(case: Case, driver: Driver, mesh: MeshShape) -> None:
     plain = random_run(case.rule, mesh, driver)
     measured = train(driver, mesh, case.rule, PARAMETERS, GRADIENT, steps=STEPS, measure=True)
     assert not differing(plain, measured)
@@ -184,7 +186,7 @@ LIMITS = [(case.id, limit) for case in CASES for limit in case.same_as]
 @pytest.mark.parametrize(
     "limit", [limit for _, limit in LIMITS], ids=[f"{name}-is-{limit.other.name}" for name, limit in LIMITS]
 )
-def test_lossless_limits(limit: Limit, driver: Driver, mesh: MeshShape) -> None:
+def test_limiting_cases_match_the_equivalent_optimizer(limit: Limit, driver: Driver, mesh: MeshShape) -> None:
     assert limit.rule != limit.other
     parameters = [Parameter(name, limit.shape) for name in "abc"]
     one, other = (

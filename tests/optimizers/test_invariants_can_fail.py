@@ -149,31 +149,43 @@ HSDP = MeshShape(2, 2)
 FAULTS: list[tuple[type[Rule], Law, dict[str, Any]]] = [
     (
         NormOfTheShard,
-        workers.test_many_workers_are_one_with_the_mean_gradient,
+        workers.test_many_workers_match_one_worker_on_the_mean_gradient,
         {"driver": STACKED, "mesh": MeshShape(1, 4)},
     ),
-    (SumForMean, workers.test_many_workers_are_one_with_the_mean_gradient, {"driver": INLINE, "mesh": MeshShape(4, 1)}),
-    (OtherOnEachReplica, workers.test_replicas_hold_the_same_bits, {"driver": INLINE, "mesh": HSDP}),
-    (OtherOnEachReplica, workers.test_replicas_hold_the_same_bits, {"driver": STACKED, "mesh": HSDP}),
-    (SumForMean, workers.test_identical_workers_are_one_worker, {"driver": STACKED, "mesh": HSDP}),
-    (SendsMore, workers.test_bytes_are_those_of_the_closed_form, {"driver": INLINE, "mesh": HSDP}),
+    (
+        SumForMean,
+        workers.test_many_workers_match_one_worker_on_the_mean_gradient,
+        {"driver": INLINE, "mesh": MeshShape(4, 1)},
+    ),
+    (OtherOnEachReplica, workers.test_replicas_are_bitwise_equal, {"driver": INLINE, "mesh": HSDP}),
+    (OtherOnEachReplica, workers.test_replicas_are_bitwise_equal, {"driver": STACKED, "mesh": HSDP}),
+    (SumForMean, workers.test_identical_workers_match_a_single_worker, {"driver": STACKED, "mesh": HSDP}),
+    (SendsMore, workers.test_bytes_match_the_closed_form, {"driver": INLINE, "mesh": HSDP}),
     (WorksMoreWhenAlone, workers.test_drivers_agree_on_transfers_and_flops, {}),
     (MovesEverything, workers.test_dummies_and_padding_rows_stay_zero, {"driver": INLINE, "mesh": MeshShape(1, 4)}),
     (MovesEverything, workers.test_dummies_and_padding_rows_stay_zero, {"driver": STACKED, "mesh": MeshShape(1, 4)}),
-    (Remembers, workers.test_a_second_run_gives_the_same_bits, {"driver": INLINE, "mesh": HSDP}),
-    (WorksMoreWhenMeasured, workers.test_measuring_changes_no_bit_and_sends_no_byte, {"driver": STACKED, "mesh": HSDP}),
-    (MovesEverything, inputs.test_zero_gradients_leave_parameters_to_weight_decay, {"driver": STACKED, "mesh": HSDP}),
-    (MovesByItself, inputs.test_without_a_learning_rate_nothing_moves, {"driver": STACKED, "mesh": HSDP}),
+    (Remembers, workers.test_training_is_bitwise_deterministic, {"driver": INLINE, "mesh": HSDP}),
+    (
+        WorksMoreWhenMeasured,
+        workers.test_diagnostics_do_not_change_results_or_traffic,
+        {"driver": STACKED, "mesh": HSDP},
+    ),
+    (MovesEverything, inputs.test_zero_gradients_apply_only_weight_decay, {"driver": STACKED, "mesh": HSDP}),
+    (MovesByItself, inputs.test_zero_learning_rate_leaves_parameters_unchanged, {"driver": STACKED, "mesh": HSDP}),
     (KeepsTheFirstMomentum, inputs.test_a_run_can_be_saved_and_resumed, {"driver": STACKED, "mesh": HSDP}),
     (StartsEmpty, inputs.test_a_run_can_be_saved_and_resumed, {"driver": STACKED, "mesh": HSDP}),
-    (InPlace, inputs.test_nothing_is_changed_in_place, {"driver": INLINE, "mesh": HSDP}),
+    (InPlace, inputs.test_inputs_and_state_are_not_modified_in_place, {"driver": INLINE, "mesh": HSDP}),
     (
         NormThatMayBeZero,
-        inputs.test_poor_gradients_give_finite_parameters,
+        inputs.test_degenerate_gradients_give_finite_parameters,
         {"driver": STACKED, "mesh": HSDP, "dtype": torch.float64},
     ),
-    (NormThatMayBeZero, inputs.test_single_rows_and_columns, {"driver": STACKED, "mesh": HSDP}),
-    (NormOfTheStack, inputs.test_a_matrix_does_not_depend_on_its_neighbours, {}),
+    (
+        NormThatMayBeZero,
+        inputs.test_single_row_and_column_matrices_get_finite_updates,
+        {"driver": STACKED, "mesh": HSDP},
+    ),
+    (NormOfTheStack, inputs.test_update_is_independent_of_other_matrices_in_the_stack, {}),
 ]
 
 
@@ -181,7 +193,7 @@ FAULTS: list[tuple[type[Rule], Law, dict[str, Any]]] = [
 @pytest.mark.parametrize(
     ("faulty", "law", "where"), FAULTS, ids=[f"{rule.__name__}-{law.__name__[5:]}" for rule, law, _ in FAULTS]
 )
-def test_a_law_catches_its_fault(faulty: type[Rule], law: Law, where: dict[str, Any]) -> None:
+def test_each_invariant_fails_for_a_faulty_optimizer(faulty: type[Rule], law: Law, where: dict[str, Any]) -> None:
     REMEMBERED.clear()
     law(case=Case("sound", Sound(lr=0.1), forms.nothing), **where)
     with pytest.raises((AssertionError, ProgramError)):
@@ -201,17 +213,21 @@ class Still(Sound):
         return torch.ones_like(momentum)
 
 
-def test_limits_that_are_none_are_caught() -> None:
+def test_false_limiting_case_is_detected() -> None:
     where = {"driver": STACKED, "mesh": HSDP}
-    workers.test_lossless_limits(limit=Limit(Sound(lr=0.1), Sound(lr=0.1, weight_decay=1e-12)), **where)
+    workers.test_limiting_cases_match_the_equivalent_optimizer(
+        limit=Limit(Sound(lr=0.1), Sound(lr=0.1, weight_decay=1e-12)), **where
+    )
     with pytest.raises(AssertionError):
-        workers.test_lossless_limits(limit=Limit(Sound(lr=0.1), Sound(lr=0.1, weight_decay=1e-3)), **where)
+        workers.test_limiting_cases_match_the_equivalent_optimizer(
+            limit=Limit(Sound(lr=0.1), Sound(lr=0.1, weight_decay=1e-3)), **where
+        )
 
 
-def test_a_promise_that_is_not_made_needs_a_reason() -> None:
+def test_missing_tolerance_needs_mesh_dependence() -> None:
     with pytest.raises(AssertionError, match="say why"):
         Case("silent", Sound(lr=0.1), forms.nothing, sharded=None)
     honest = Case("outspoken", Sound(lr=0.1), forms.nothing, sharded=None, why="every shard is normalised by itself")
     with pytest.raises(AssertionError, match="sharded"):
-        workers.test_promises_are_withheld_for_a_reason(honest)
-    workers.test_promises_are_withheld_for_a_reason(replace(honest, rule=NormOfTheShard(lr=0.1)))
+        workers.test_cases_without_a_tolerance_depend_on_the_mesh(honest)
+    workers.test_cases_without_a_tolerance_depend_on_the_mesh(replace(honest, rule=NormOfTheShard(lr=0.1)))

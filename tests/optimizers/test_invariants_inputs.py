@@ -60,7 +60,7 @@ def test_scale_invariance_is_as_declared(case: Case) -> None:
 
 @pytest.mark.sample(10)
 @in_turn
-def test_zero_gradients_leave_parameters_to_weight_decay(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_zero_gradients_apply_only_weight_decay(case: Case, driver: Driver, mesh: MeshShape) -> None:
     zero = random_gradient(PARAMETERS, scale=0.0)
     rule = case.rule.model_copy(update={"weight_decay": 0.5})
     trained = train(driver, mesh, rule, PARAMETERS, zero, steps=2).results[0]
@@ -73,7 +73,7 @@ def test_zero_gradients_leave_parameters_to_weight_decay(case: Case, driver: Dri
 
 @pytest.mark.sample(6)
 @in_turn
-def test_without_a_learning_rate_nothing_moves(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_zero_learning_rate_leaves_parameters_unchanged(case: Case, driver: Driver, mesh: MeshShape) -> None:
     trained = train(driver, mesh, case.rule, PARAMETERS, GRADIENT, steps=STEPS, lr=0.0).results[0]
     for parameter in PARAMETERS:
         assert torch.equal(trained.parameters[parameter.name], first_value(parameter)), parameter.name
@@ -102,7 +102,7 @@ def test_a_run_can_be_saved_and_resumed(case: Case, driver: Driver, mesh: MeshSh
 @pytest.mark.cover(1)
 @pytest.mark.sample(7)
 @over_runs(SMALL)
-def test_nothing_is_changed_in_place(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_inputs_and_state_are_not_modified_in_place(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """Neither parameters nor gradients nor states, neither in their own step nor later through an alias."""
     _, seen = watched_run(case.rule, mesh, driver)
     assert seen
@@ -143,7 +143,9 @@ def poor_gradients(parameters: list[Parameter]) -> Any:
 @pytest.mark.sample(5)
 @in_both_precisions
 @over_cases()
-def test_poor_gradients_give_finite_parameters(case: Case, driver: Driver, mesh: MeshShape, dtype: torch.dtype) -> None:
+def test_degenerate_gradients_give_finite_parameters(
+    case: Case, driver: Driver, mesh: MeshShape, dtype: torch.dtype
+) -> None:
     """All kinds in one stack, so that none may spoil its neighbours; states have no NaN, measuring raises nothing."""
     parameters = [Parameter(kind, (10, 7)) for kind in [*KINDS, "good"]]
     gradient = poor_gradients(parameters)
@@ -191,7 +193,7 @@ def known(value: Any) -> bool:
 
 @pytest.mark.sample(12)
 @over_cases()
-def test_a_matrix_does_not_depend_on_its_neighbours(case: Case) -> None:
+def test_update_is_independent_of_other_matrices_in_the_stack(case: Case) -> None:
     """Neither on their number nor on what they hold."""
     mesh, few = MeshShape(2, 2), [Parameter("good", (10, 7))]
     many = [Parameter(kind, (10, 7)) for kind in ["rank_one", "tiny", "good", "huge", "zero"]]
@@ -206,7 +208,7 @@ def thin(rule: Rule) -> Rule:
 
 @pytest.mark.sample(6)
 @in_turn
-def test_single_rows_and_columns(case: Case, driver: Driver, mesh: MeshShape) -> None:
+def test_single_row_and_column_matrices_get_finite_updates(case: Case, driver: Driver, mesh: MeshShape) -> None:
     """1 x n and m x 1, of which the first leaves all shards but one empty."""
     dtype = torch.float32 if isinstance(driver, Cohort) else torch.float64
     parameters = [Parameter(kind, shape) for shape in ((1, 8), (8, 1), (1, 1)) for kind in ("good", "huge", "zero")]

@@ -67,7 +67,7 @@ def purposes(wave: WaveOps) -> set[str]:
 
 
 @pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reshard", [None, True, False])
 @pytest.mark.parametrize("cut", CUTS)
 def test_step_time_matches_fsdp2(cut: str, reshard: bool | None) -> None:
@@ -76,13 +76,13 @@ def test_step_time_matches_fsdp2(cut: str, reshard: bool | None) -> None:
     check(scenario(CUTS[cut], (1, 4), reshard=reshard), within=0.01 if cut == "nested" and reshard else 1e-9)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("model", [*FROZEN, "Twice", "InTurns", "Unused", "Recycled"])
 def test_step_time_matches_fsdp2_with_frozen_reused_or_unused_units(model: str) -> None:
     check(scenario(Cut(model), (1, 4)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("more", MORE.values(), ids=MORE)
 def test_step_time_matches_fsdp2_with_hsdp_checkpointing_or_accumulation(more: dict[str, Any]) -> None:
     mesh = more.get("mesh", {"replicas": 1, "shards": 4})

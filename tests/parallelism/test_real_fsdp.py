@@ -215,6 +215,7 @@ def test_gloo_collectives_match_the_fake_process_group(job: str, real: dict[str,
         assert trained.steps == [expected] * JOBS[job].scenario.steps
 
 
+@pytest.mark.slow
 def test_ddp_reduces_the_bytes_of_all_units(real: dict[str, list[Trained]]) -> None:
     """DDP cuts its buckets by size where the ledger has one payload per unit; together they hold the same."""
     booked = simulated(JOBS["ddp"].scenario, built(CUTS["blocks"])).steps[-1]
@@ -226,6 +227,7 @@ def test_ddp_reduces_the_bytes_of_all_units(real: dict[str, list[Trained]]) -> N
             assert sum(seen.payload_bytes for seen in step) == sum(seen.payload_bytes for seen in booked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", JOBS)
 def test_trained_parameters_match_pytorch_on_gloo(job: str, real: dict[str, list[Trained]]) -> None:
     task = built(CUTS["blocks"])

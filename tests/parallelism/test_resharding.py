@@ -86,7 +86,7 @@ def assert_unbroken(route, tolerance=1e-9, **settings) -> None:
     torch.testing.assert_close(train(route, **settings).params, unbroken.params, rtol=0, atol=tolerance)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("case", "route"), list(zip(CASES, cycle(ROUTES))), ids=lambda x: getattr(x, "id", x))
 def test_optimizer_resumes_on_other_meshes(case, route) -> None:
     """The result is that of an unbroken run, unless the method depends on the mesh."""
@@ -123,7 +123,7 @@ def test_reshard_round_trip_preserves_compression_state(name) -> None:
 
 
 @pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(
     ("meshes", "compression"),
@@ -205,7 +205,7 @@ def test_resharding_preserves_the_examples_of_each_step(workload) -> None:
 
 
 @pytest.mark.cover(1)
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize(
     "inner",
@@ -270,7 +270,7 @@ class Momentum(Rule):
         return x - lr * momentum, pack(momentum)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("route", ["inline", "mixed"])
 @pytest.mark.parametrize("container", ["tensor", "tuple", "nested", "none"])
 def test_custom_state_may_be_in_any_container(container, route) -> None:

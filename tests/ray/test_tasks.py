@@ -23,7 +23,7 @@ from simdist.ray.file_transfer import FolderReceiver, list_transfer_files
 from simdist.ray.tasks import FolderJob, _RunningCall, run_folder_jobs
 from tests.ray import shared
 
-pytestmark = pytest.mark.usefixtures("cluster")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cluster")]
 
 
 @pytest.fixture(scope="module")
@@ -65,14 +65,12 @@ def add(files: dict[str, bytes], problem: str, folder: Path) -> str:
     return fill({**files, "found": found.encode()}, problem, folder)
 
 
-@pytest.mark.slow
-def test_tasks_are_as_nice_as_who_wants_them() -> None:
+def test_tasks_inherit_the_drivers_niceness() -> None:
     assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
-def test_folders_end_up_whole_and_earlier_tries_are_gone_on_with(here: bool, tmp_path: Path) -> None:
+def test_folders_arrive_whole_and_earlier_attempts_resume(here: bool, tmp_path: Path) -> None:
     big = os.urandom(2 * ray_travel.CHUNK_BYTES + 5)
     calls = [
         FolderJob("a", functools.partial(fill, {"one": b"1", "deep/down/two": b"", "big": big}, "")),
@@ -91,7 +89,7 @@ def test_folders_end_up_whole_and_earlier_tries_are_gone_on_with(here: bool, tmp
     assert (tmp_path / "b" / "link").is_symlink(), "what did not travel stays"
 
 
-def test_what_comes_into_the_place_of_results_meanwhile_stays_and_so_do_these(tmp_path: Path) -> None:
+def test_foreign_folder_and_results_are_both_kept(tmp_path: Path) -> None:
     arrival = ray_travel.FolderReceiver(tmp_path / "point")
     arrival.write(("result", b"mine"))
     fill({"notes": b"precious"}, "", tmp_path / "point")
@@ -121,7 +119,7 @@ def fill_and_die(deaths: Path, limit: int, folder: Path) -> str:
     return ""
 
 
-def test_a_task_that_is_lost_is_tried_again_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_lost_task_is_retried_and_cleaned_up(tmp_path: Path) -> None:
     news: list[str] = []
     (tmp_path / "deaths").mkdir()
     calls = [
@@ -135,8 +133,7 @@ def test_a_task_that_is_lost_is_tried_again_and_leaves_nothing_behind(tmp_path: 
     assert not list(tmp_path.glob(".*"))
 
 
-@pytest.mark.slow
-def test_a_task_that_is_lost_each_time_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_fails_after_repeated_losses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_tasks, "RETRIES", 1)
     news: list[str] = []
     (tmp_path / "deaths").mkdir()
@@ -182,13 +179,12 @@ def spans(marks: Path) -> list[tuple[float, float]]:
     return sorted((float(began), float(ended)) for began, ended in found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("at_once", "actors", "most"),
     [(1, 0, 1), (2, 0, 2), (None, 3, 1), (None, 2, 2), (1, 2, 1), (None, 99, 1)],
     ids=["one at a time", "two at a time", "no room for 2 x 3", "room for 2 x 2", "one at a time of 2", "alone"],
 )
-def test_no_more_calls_run_at_a_time_than_are_wanted_or_have_room(
+def test_concurrency_respects_the_limit_and_capacity(
     at_once: int | None, actors: int, most: int, tmp_path: Path
 ) -> None:
     """The cluster has 4 CPUs."""
@@ -202,9 +198,8 @@ def test_no_more_calls_run_at_a_time_than_are_wanted_or_have_room(
     assert max(together) == most
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
-def test_whoever_stops_early_ends_the_tasks_which_tidy_up(
+def test_stopping_early_cancels_tasks_and_cleans_up(
     here: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_tasks, "CANCEL_SECONDS", 200)  # a busy machine may take more than ten to end them
@@ -233,15 +228,13 @@ def test_whoever_stops_early_ends_the_tasks_which_tidy_up(
         ({"cuda": True}, "engine.device: got 'cuda'.*no GPU"),
     ],
 )
-def test_what_no_node_can_take_is_refused_instead_of_waiting(
-    call: dict[str, int | bool], message: str, tmp_path: Path
-) -> None:
+def test_task_that_fits_no_node_is_rejected(call: dict[str, int | bool], message: str, tmp_path: Path) -> None:
     nothing: Callable[[Path], str] = functools.partial(fill, {}, "")
     with pytest.raises(InputError, match=message):
         next(run_folder_jobs([FolderJob("x", nothing, **call)], tmp_path, None, never, here=False))  # type: ignore[arg-type]  # mixed values
 
 
-def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_wait_for_a_cluster_that_can_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_tasks, "PATIENCE_SECONDS", 0.1)
     monkeypatch.setattr(ray_tasks, "GROW_SECONDS", 0.5)
     monkeypatch.setattr(ray_tasks.ClusterGrowth, "max_cpus", lambda growth: 2000.0)  # as with an autoscaler
@@ -253,8 +246,7 @@ def test_a_cluster_that_may_grow_is_given_time(tmp_path: Path, monkeypatch: pyte
     assert re.match("Waiting .*engine.threads: got 1000 for x", news[0])
 
 
-@pytest.mark.slow
-def test_half_a_folder_does_not_replace_the_one_that_is_there(tmp_path: Path) -> None:
+def test_partial_folder_does_not_replace_an_existing_one(tmp_path: Path) -> None:
     (folder := tmp_path / "point").mkdir()
     (folder / "checkpoint").write_text("good")
     flight = _RunningCall(FolderJob("point", str), 0, FolderReceiver(folder), list_transfer_files(folder))

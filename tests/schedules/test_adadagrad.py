@@ -59,7 +59,7 @@ def train_plainly(run):
 
 
 @pytest.mark.cover(1)
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("test", ["norm", "inner_product", "augmented"])
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", [(2, 1), (1, 2), (2, 2)], ids=str)

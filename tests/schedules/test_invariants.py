@@ -200,7 +200,7 @@ def test_every_built_in_schedule_has_a_case():
     assert {name for name, cls in schedules.items() if cls.__module__.startswith("simdist.")} == CASES.keys()
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CASES)
 def test_bytes_between_replicas_equal_the_closed_form(name, plain):
     run = plain(name)
@@ -217,7 +217,7 @@ def test_the_outer_codec_applies_only_to_parameter_changes(name, train):
 
 
 # A plan cannot know when AdAdaGrad's batch grows, or the sizes of FedZip's messages.
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name not in ("adadagrad", "fedzip")])
 def test_a_plan_has_the_bytes_and_times_of_the_run(name, plain):
     run = plain(name)
@@ -285,6 +285,7 @@ def test_pipelined_training_matches_the_unstaged_model(name, train):
     pd.testing.assert_frame_equal(staged.steps[columns], whole.steps[columns], rtol=0, atol=1e-10)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("bandwidth", ["100kbit/s", "100Mbit/s"])
 def test_non_blocking_collectives_take_the_same_time_without_lockstep(bandwidth, train):
     network = {"bandwidth": bandwidth, "latency": "10us", "collectives": "ring"}

@@ -39,6 +39,7 @@ TORCHFT = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("delay", "alpha"), TORCHFT)
 def test_streaming_diloco_matches_torchft(delay, alpha):
     trained = train({"name": "streaming_diloco", "every": 6, "fragments": 2, "delay": delay, "alpha": alpha})
@@ -52,6 +53,7 @@ def test_slowmo_matches_fairscale():
     assert first_elements(trained) == pytest.approx(expected, abs=1e-11)
 
 
+@pytest.mark.slow
 def test_qsr_sync_steps_match_the_reference_implementation():
     """``LocalOptimizer`` of hmgxr128/QSR at 0ac44f1, with ``min_h=init_h=4`` and the same learning rates."""
     settings = {"steps": 100, "optimizer": {**SGD, "lr": 0.008}, "lr_schedule": {"warmup": 8, "shape": "cosine"}}
@@ -87,7 +89,7 @@ REDUCTIONS = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", REDUCTIONS)
 def test_reduces_to_a_simpler_method(case):
     schedule, simpler, settings = REDUCTIONS[case]

@@ -81,6 +81,7 @@ def test_ledgers_and_simulated_seconds_are_the_same_on_another_processor(
         assert {**here, "params_sha256": None} == {**there, "params_sha256": None}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
-def test_parameters_are_not(both: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
+def test_parameters_differ_on_another_processor(both: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
     assert any(here["params_sha256"] != there["params_sha256"] for here, there in both)

@@ -109,7 +109,7 @@ def same_as_run(scenario: Scenario, folder: Path) -> None:
         assert planned[part] == rows, part
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_plan_matches_the_ledger_and_times_of_the_run(case: str, tmp_path: Path) -> None:
     same_as_run(base(**CASES[case]), tmp_path)

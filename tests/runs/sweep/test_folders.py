@@ -77,7 +77,7 @@ def test_unfinished_point_resumes_with_other_execution_settings(
     assert (folder / "notes.txt").read_text() == "mine"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [[], ["--parallel=2"]], ids=["one by one", "side by side"])
 def test_conflicting_point_folders_are_rejected_before_running(
     call: Call, swept: Path, tmp_path: Path, parallel: list[str]

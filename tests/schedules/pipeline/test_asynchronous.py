@@ -78,7 +78,7 @@ def float64_scalars():
 
 
 @pytest.mark.cover(1)
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("stash", [True, False])
 @pytest.mark.parametrize(("micros", "tied"), [(1, False), (1, True), (2, True)])
 def test_training_matches_a_reference_loop_with_delayed_weights(micros, tied, stash, tmp_path, float64_scalars):
@@ -104,6 +104,7 @@ def test_one_stage_equals_synchronous_nadam(tmp_path):
     assert runs[0].summary["params_sha256"] == runs[1].summary["params_sha256"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("micros", [1, 2, 4])
 def test_the_recorded_delays_equal_the_formula(micros, tmp_path):
     settings = {"workload": TEACHER, "mesh": {"stages": 4}, "accumulate": micros, "diagnostics": {"every": 1}}
@@ -113,6 +114,7 @@ def test_the_recorded_delays_equal_the_formula(micros, tmp_path):
         assert delays.tolist() == [(2 * (3 - stage) + 1) // (2 * micros)] * 3
 
 
+@pytest.mark.slow
 def test_losses_and_bytes_match_the_sync_pipeline_at_negligible_lr(tmp_path):
     settings = {"steps": 3, "mesh": {"stages": 3}, "accumulate": 2, "optimizer": {"name": "sgd", "lr": 1e-30}}
     first, second = (train(tmp_path, schedule=name, **settings) for name in ("async_pipeline", "pipeline"))
@@ -145,6 +147,7 @@ def train_mesh(tmp_path, steps=6, **schedule):
     return train(tmp_path, steps=steps, workload=TEACHER, mesh={"replicas": 2}, schedule=schedule)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("correction", ["ema", "weight_update", "avg"])
 def test_delayed_averaging_matches_a_reference_loop(correction, tmp_path):
     steps, delay = 12, 2

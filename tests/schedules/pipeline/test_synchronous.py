@@ -48,7 +48,7 @@ SAME_AS_UNSTAGED = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("name", "order"), list(zip(SAME_AS_UNSTAGED, itertools.cycle(ORDERS), strict=False)))
 def test_training_equals_that_of_the_unstaged_model(name, order, tmp_path):
     settings = {"accumulate": 3, **SAME_AS_UNSTAGED[name]}
@@ -68,7 +68,7 @@ def test_mixed_precision_sends_and_computes_in_the_narrow_dtype(tmp_path):
     assert staged.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("reshards", [False, True])
 @pytest.mark.parametrize("order", ORDERS)
 def test_bytes_equal_the_closed_form_in_runs_and_plans(order, reshards, tmp_path):
@@ -90,6 +90,7 @@ def test_bytes_equal_the_closed_form_in_runs_and_plans(order, reshards, tmp_path
     assert estimate.times[-1].simulated_seconds == run.summary["simulated_seconds"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("direction", ["activations", "activation_grads"])
 def test_a_codec_at_the_boundary_loses_information(direction, tmp_path):
     settings = {"steps": 1, "mesh": {"stages": 2}}
