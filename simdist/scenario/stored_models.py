@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from simdist.compat.transformers_runs import rebuild_former_config
 from simdist.errors import InputError
-from simdist.workloads.config_snapshots import take_snapshot
-from simdist.workloads.transformers import Transformers
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
+
+    from simdist.workloads.transformers import Transformers
 
 S = TypeVar("S", bound="BaseModel")
 
@@ -27,7 +27,7 @@ def describe_model(scenario: BaseModel) -> dict[str, Any]:
     """Return the entries of ``environment.json`` from which :func:`restore_model` rebuilds the scenario's model."""
     if (workload := _get_workload(scenario)) is None:
         return {}
-    return {"model": {"settings": workload.model_settings, "config": take_snapshot(workload.load_config())}}
+    return {"model": {"settings": workload.model_settings, "config": workload.snapshot_config()}}
 
 
 def restore_model(scenario: S, run: Path) -> S:
@@ -40,8 +40,10 @@ def restore_model(scenario: S, run: Path) -> S:
     if (workload := _get_workload(scenario)) is None or not file.is_file():
         return scenario
     try:
-        stored = json.loads(file.read_bytes()).get("model")
-        if stored is not None:
+        environment = json.loads(file.read_bytes())
+        if "scenario_sha256" not in environment:  # a user's own files, which have the names of a run's
+            return scenario
+        if (stored := environment.get("model")) is not None:
             same = _is_same_model(stored["settings"], workload.model_settings)
             return attach_config(scenario, dict(stored["config"])) if same else scenario
     except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
@@ -70,7 +72,10 @@ def keep_attached_config(original: BaseModel, changed: S) -> S:
 
 
 def _get_workload(scenario: BaseModel) -> Transformers | None:
-    workload = getattr(scenario, "workload", None)  # the settings of a launch have none
+    if (workload := getattr(scenario, "workload", None)) is None:  # the settings of a launch or a retiming
+        return None
+    from simdist.workloads.transformers import Transformers  # imports torch, which retiming does without
+
     return workload if isinstance(workload, Transformers) else None
 
 

@@ -228,6 +228,10 @@ class Transformers(Workload):
         workload._stored = _StoredConfig(snapshot)
         return workload
 
+    def snapshot_config(self) -> dict[str, Any]:
+        """Return a snapshot of the configuration that the model is built from, for :meth:`with_stored_config`."""
+        return take_snapshot(self.load_config())
+
     def _resolve_config(self) -> Any:
         return hugging_face.load_config(self.model, self.revision, self.config, on_bytes=self._tokenizer_name == BYTES)
 

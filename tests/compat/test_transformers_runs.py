@@ -13,6 +13,7 @@ from simdist.errors import InputError
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
+from simdist.scenario.loading import load_scenario
 from tests.compat import test_checkpoints
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, MODELS, RESOLVED_DIFFERENTLY
 from tests.compat.test_checkpoints import FIXTURES, assert_original_losses, read_json
@@ -69,6 +70,12 @@ def test_checkpoint_opens_after_a_later_release_failed_to_resume_it(tmp_path):
     (run / "scenario.yaml").write_text(simdist.load(run).scenario.to_yaml())
     resume(run, {}, False)
     assert_original_losses(run)
+
+
+def test_scenario_beside_an_unrelated_environment_file_is_not_a_stored_run():
+    Path("scenario.yaml").write_text(json.dumps(BASE | CASES["folder-width"]))
+    Path("environment.json").write_text('{"model": "mine"}')
+    assert load_scenario("scenario.yaml").workload.stored_config is None
 
 
 def test_new_run_of_an_mbart_folder_trains_both_halves():
