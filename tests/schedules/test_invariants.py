@@ -227,8 +227,28 @@ def test_a_plan_has_the_bytes_and_times_of_the_run(name, plain):
 
 
 # Cases with the same kind of actor are adjacent, so that they share processes.
+BY_ACTOR_KIND = sorted(CASES, key=lambda name: configure(name, **COMPOSED).lockstep)
+OTHER_TIMING = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": "fsdp"}}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(CASES, key=lambda name: configure(name, **COMPOSED).lockstep))
+@pytest.mark.parametrize("name", BY_ACTOR_KIND)
+def test_run_resumed_on_ray_equals_a_retimed_inline_run(name, train, composed, warm_actors):
+    """Check resuming, Ray and retiming with one run. With ``--all-cases``, the next tests tell which of them failed."""
+    expected, timing = composed(name), OTHER_TIMING if name in TIMELESS else {}
+    # Most cases synchronize in steps 3 and 6, so the run stops within a round and at its end.
+    run = train(name, on_step=lambda row: row["step"] == 2, **COMPOSED, **timing)
+    run = simdist.resume(run, on_step=lambda row: row["step"] == 3, progress=False)
+    assert run.summary["status"] == "stopped"
+    run = simdist.resume(run, settings={"engine.name": "ray", "engine.actors": 2}, progress=False)
+    if timing:
+        (expected,) = simdist.retime(expected, {key: run.scenario.to_dict()[key] for key in timing})
+    assert_same_run(run, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive(keep=["^gossip", "^async_server"])
+@pytest.mark.parametrize("name", BY_ACTOR_KIND)
 def test_ray_equals_inline(name, train, composed, warm_actors):
     assert_same_run(train(name, **COMPOSED, engine={"name": "ray", "actors": 2}), composed(name))
 
@@ -241,28 +261,23 @@ def test_stacked_equals_inline_up_to_rounding(name, train, plain):
     torch.testing.assert_close(stacked.parameters, inline.parameters, rtol=0, atol=1e-9)
 
 
-# Most cases synchronize in step 3, so the stops are before, at and just after a synchronization.
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("stops", [(2, 3, 4), pytest.param(range(1, STEPS), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.exhaustive(keep=["^streaming_diloco", "^async_mesh", "^scaffold"])
 @pytest.mark.parametrize("name", CASES)
-def test_resuming_is_exact(name, stops, train, composed):
-    def stop(row):
-        return row["step"] in stops
-
-    run = train(name, on_step=stop, **COMPOSED)
-    assert run.summary["status"] == "stopped"
-    for _ in stops:
-        run = simdist.resume(run, on_step=stop, progress=False)
+def test_resuming_after_every_step_is_exact(name, train, composed):
+    run = train(name, on_step=lambda row: True, **COMPOSED)
+    while run.summary["status"] == "stopped":
+        run = simdist.resume(run, on_step=lambda row: row["step"] < STEPS, progress=False)
     assert_same_run(run, composed(name))
 
 
+@pytest.mark.exhaustive(keep=["^diloco"])
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", TIMELESS)
 def test_retiming_equals_a_fresh_run(name, train, composed):
-    other = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap": {"policy": "fsdp"}}
-    recorded, fresh = composed(name), train(name, **COMPOSED, **other)
+    recorded, fresh = composed(name), train(name, **COMPOSED, **OTHER_TIMING)
     assert recorded.summary["params_sha256"] == fresh.summary["params_sha256"]
-    (retimed,) = simdist.retime(recorded, {key: fresh.scenario.to_dict()[key] for key in other})
+    (retimed,) = simdist.retime(recorded, {key: fresh.scenario.to_dict()[key] for key in OTHER_TIMING})
     assert retimed.steps[[*TIME_COLUMNS]].equals(fresh.steps[[*TIME_COLUMNS]])
 
 
@@ -270,6 +285,7 @@ def test_retiming_equals_a_fresh_run(name, train, composed):
 SELECTING = {"sparta", "streaming_diloco"}
 
 
+@pytest.mark.exhaustive(keep=["^(every_step|diloco|streaming_diloco|des_loc|noloco|gossip)$"])
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name", [n for n, case in CASES.items() if schedules.get(n).supports_stages and not case.changes]
@@ -305,6 +321,9 @@ def build_dataset():
     return torch.utils.data.TensorDataset(3 * x + 2, x[:, :2].tanh())
 
 
+@pytest.mark.exhaustive(
+    keep=["^(every_step|diloco|des_loc|gossip|dadao|modest|fedavg|split_learning|gradient_coding|async_[a-z_]+)$"]
+)
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if "workload" not in (case.changes or {})])
 def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
