@@ -93,7 +93,7 @@ def of(main: Any, **changes: Any) -> simdist.Scenario:
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_what_a_cell_defines_trains(cell: Any, engine: str, tmp_path: Path) -> None:
+def test_classes_defined_in_a_cell_train(cell: Any, engine: str, tmp_path: Path) -> None:
     chosen = of(cell(CELL), engine={"name": engine})
     assert simdist.run(chosen, tmp_path / "run", progress=False).summary["status"] == "done"
     found = simdist.load(tmp_path / "run")
@@ -102,7 +102,7 @@ def test_what_a_cell_defines_trains(cell: Any, engine: str, tmp_path: Path) -> N
     assert chosen.to_dict()["wire"]["grads"] == "__main__:Rounded"
 
 
-def test_an_own_network_is_priced_again_by_who_ran_it(tmp_path: Path) -> None:
+def test_cell_defined_topology_retimes_in_its_process(tmp_path: Path) -> None:
     """Its code was asked for; whoever only reads the folder has not asked (SECURITY.md)."""
     own = tmp_path / "own.py"
     own.write_text("from simdist.network import Star\nclass Mine(Star):\n    pass\n")
@@ -113,7 +113,7 @@ def test_an_own_network_is_priced_again_by_who_ran_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_cell_that_is_run_again_counts(cell: Any, tmp_path: Path) -> None:
+def test_redefined_cell_takes_effect(cell: Any, tmp_path: Path) -> None:
     """Also where the class is asked for at every step, and kept for that."""
     fed_back = {"shards": {"name": "error_feedback", "codec": "__main__:Rounded(levels=3)"}}
     cell(CELL)
@@ -123,7 +123,7 @@ def test_a_cell_that_is_run_again_counts(cell: Any, tmp_path: Path) -> None:
     assert before.summary["params_sha256"] != after.summary["params_sha256"]
 
 
-def test_who_goes_on_with_another_cell_is_told(cell: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_resume_warns_about_a_changed_cell(cell: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     main = cell(CELL)
     stopped = simdist.run(of(main), tmp_path / "run", on_step=lambda row: True, progress=False)
     cell(CELL.replace(".round()", ".floor()"))
@@ -131,7 +131,7 @@ def test_who_goes_on_with_another_cell_is_told(cell: Any, tmp_path: Path, capsys
     assert "warning: __main__:Rounded has changed" in capsys.readouterr().err
 
 
-def test_other_processes_are_told_what_to_write(cell: Any, tmp_path: Path) -> None:
+def test_other_processes_reject_cell_definitions_with_advice(cell: Any, tmp_path: Path) -> None:
     found = simdist.run(of(cell(CELL)), tmp_path / "run", progress=False)
     cell("", new=True)
     with pytest.raises(InputError, match=r"wire\.grads: .*'__main__:Rounded'.*'mine\.py:Rounded'"):
@@ -140,7 +140,7 @@ def test_other_processes_are_told_what_to_write(cell: Any, tmp_path: Path) -> No
     assert simdist.load(found.folder).summary == found.summary
 
 
-def test_what_a_cell_defines_travels_with_the_settings(
+def test_cell_definitions_are_serialized_with_the_settings(
     cell: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As to Ray's actors, whose main module is a file."""
@@ -153,7 +153,7 @@ def test_what_a_cell_defines_travels_with_the_settings(
     assert simdist.Scenario.from_dict(packed.data).to_dict() == packed.data
 
 
-def test_what_cannot_travel_is_refused(cell: Any) -> None:
+def test_unpicklable_definition_is_rejected(cell: Any) -> None:
     main = cell(f"{CELL}\nimport threading\nlock = threading.Lock()\ndef net(): return lock")
     with pytest.raises(InputError, match=r"got net,.*pickled.*_thread\.lock"):
         PortableConfig.pack(of(main).to_dict())
@@ -173,9 +173,7 @@ run = simdist.run(scenario(steps=1, wire={"grads": Mine()}), progress=False)
 """
 
 
-def test_a_script_runs_once_and_is_told_how_to_be_imported(
-    cell: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unguarded_script_runs_once_and_gets_advice(cell: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its classes are found in the script as it runs; another process has to import it."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "study.py").write_text(SCRIPT)
@@ -190,7 +188,8 @@ def test_a_script_runs_once_and_is_told_how_to_be_imported(
 
 
 @pytest.mark.slow
-def test_the_example_notebook(tmp_path: Path) -> None:
+@pytest.mark.exhaustive
+def test_example_notebook_draws_and_resumes(tmp_path: Path) -> None:
     """It draws its figure; the stop button leaves a run that goes on, and the kernel alive."""
     import nbclient
     import nbformat

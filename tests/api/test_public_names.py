@@ -16,7 +16,7 @@ import simdist
 ROOT = Path(__file__).parents[2]
 
 
-def test_type_checkers_are_told_of_the_same_names() -> None:
+def test_type_checking_imports_match_the_exports() -> None:
     tree = ast.parse((ROOT / "simdist" / "__init__.py").read_text())
     [told] = [node for node in tree.body if isinstance(node, ast.If)]
     names = [(node.module, name.name) for node in told.body if isinstance(node, ast.ImportFrom) for name in node.names]
@@ -24,13 +24,14 @@ def test_type_checkers_are_told_of_the_same_names() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in simdist.__all__ if name != "__version__"])
-def test_every_name_is_there_and_documented(name: str) -> None:
+def test_every_export_exists_and_is_documented(name: str) -> None:
     assert name in dir(simdist)
     assert inspect.getdoc(getattr(simdist, name))
 
 
 @pytest.mark.slow
-def test_a_strangers_file_passes_strict_type_checks_without_a_plugin(tmp_path: Path) -> None:
+@pytest.mark.exhaustive
+def test_user_file_passes_strict_mypy_without_a_plugin(tmp_path: Path) -> None:
     # The file uses no types of these large packages, and analyzing them would take most of the time.
     unused = ("mlflow", "numba", "ray", "scipy", "sklearn", "sympy", "tensorboard", "trackio", "transformers", "wandb")
     sections = ",".join(f"{name}.*" for name in unused)

@@ -174,6 +174,7 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_script_and_sibling_classes_run_on_ray_and_resume(call, tmp_path):
     folder = tmp_path / "project"
     folder.mkdir()

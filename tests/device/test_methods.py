@@ -39,6 +39,7 @@ def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, nam
     assert on_device(resume, tmp_path / "run") == whole
 
 
+@pytest.mark.exhaustive(keep=["optimizer", "gossip", "async_server", "fedavg", "async_pipeline"])
 @pytest.mark.cover(1)
 @pytest.mark.parametrize("name", STATEFUL)
 @pytest.mark.parametrize(("before", "after"), [("cpu", "cuda"), ("cuda", "cpu")])

@@ -44,6 +44,7 @@ def interrupted(folder: Path, name: str, again: bool = False, before: str = "") 
 
 # the others come early in the tests below, too
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["SIGINT"])
 @pytest.mark.parametrize(
     "name", ["SIGINT", *(pytest.param(name, marks=pytest.mark.slow) for name in ("SIGTERM", "SIGHUP"))]
 )
@@ -53,12 +54,12 @@ def test_an_early_signal_ends_a_command_with_one_line(name: str, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_a_second_signal_ends_what_tidies_up(tmp_path: Path) -> None:
+def test_second_signal_interrupts_cleanup(tmp_path: Path) -> None:
     assert interrupted(tmp_path, "SIGTERM", again=True) == (130, "Interrupted at once\n")
 
 
 @pytest.mark.slow
-def test_a_closed_terminal_is_no_error(tmp_path: Path) -> None:
+def test_closed_terminal_is_not_an_error(tmp_path: Path) -> None:
     """Writing to it would be one, in the middle of saving."""
     hang_up = "import pty; a, b = pty.openpty(); os.dup2(b, 1); os.close(a)"
     assert interrupted(tmp_path, "SIGHUP", before=hang_up) == (130, "Interrupted\n")
@@ -90,6 +91,7 @@ class EndlessTask(TeacherTask):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_second_ctrl_c_ends_a_parallel_sweep_that_waits_for_its_points(tmp_path: Path) -> None:
     (tmp_path / "endless.py").write_text(ENDLESS.replace("{marks}", str(tmp_path)))
     file = tmp_path / "scenario.yaml"

@@ -122,6 +122,7 @@ def test_stacked_matches_inline(name: str, mesh: tuple[int, int]) -> None:
     assert one.ledger_sha256 == other.ledger_sha256
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.slow
 def test_ray_equals_inline() -> None:

@@ -67,6 +67,7 @@ def test_example_agrees_with_its_scenario_in_loss_and_bytes(launched, tmp_path, 
     assert {"optimizer", "grad_reduce"} <= {purpose for _, purpose, _ in sent}
 
 
+@pytest.mark.exhaustive
 def test_example_trains_alike_under_torchrun():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -140,5 +141,5 @@ def test_state_of_another_replica_is_rejected(ranks):
         ("undeclared unused", "'optional.weight'"),
     ],
 )
-def test_mistakes_are_named(ranks, mistake, named):
+def test_invalid_setup_error_names_the_cause(ranks, mistake, named):
     assert named in ranks[0][mistake]

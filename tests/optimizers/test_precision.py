@@ -103,11 +103,11 @@ def test_bfloat16_matches_float64(method):
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("method", ["orth_dion", "auto passes", "dion", "normuon", "dion3"])
 @pytest.mark.parametrize("scale", [1e-3, 1e3])
-def test_statistics_outside_the_range_of_float16(method, scale):
+def test_float16_statistics_do_not_overflow_or_underflow(method, scale):
     assert_matches_float64(method, 64, {"scale": scale}, ["statistics fp16"])
 
 
-def test_bfloat16_gram_matrix_at_high_rank():
+def test_bfloat16_gram_matrix_is_accurate_at_high_rank():
     assert_matches_float64("orth_dion", 128, {}, ["statistics bf16"], tolerance=0.01)
 
 
@@ -144,7 +144,7 @@ def test_truncated_svd_finds_the_rank_in_float32(rank):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", list_methods(16))
-def test_every_method_in_every_precision(method):
+def test_every_method_matches_float64_in_every_precision(method):
     # Newton-Schulz in bfloat16 amplifies rounding in the null space of EF21's low-rank estimate
     tolerance = 0.25 if method == "ef21_muon" else 0.1
     # two steps, so that the stored state matters
@@ -152,8 +152,9 @@ def test_every_method_in_every_precision(method):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", [*ORTH_DION, "orth_dion hsdp", "ada_orth_dion", "dion", "powersgd"])
-def test_low_rank_methods_at_rank_128(method):
+def test_rank_128_updates_match_float64(method):
     assert_matches_float64(
         method,
         128,
@@ -163,6 +164,7 @@ def test_low_rank_methods_at_rank_128(method):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["-(256|512)-", "powersgd"])
 @pytest.mark.parametrize(
     ("method", "columns", "rank", "decay", "precisions"),
     [
@@ -176,5 +178,5 @@ def test_low_rank_methods_at_rank_128(method):
     ],
     ids=str,
 )
-def test_side_2048(method, columns, rank, decay, precisions):
+def test_updates_of_large_matrices_match_float64(method, columns, rank, decay, precisions):
     assert_matches_float64(method, rank, {"rows": 2048, "columns": columns, "decay": decay}, precisions)

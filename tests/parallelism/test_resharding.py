@@ -96,6 +96,7 @@ def test_optimizer_resumes_on_other_meshes(case, route) -> None:
         assert_unbroken(ROUTES[route], optimizer=case.rule, evaluation={"ema": 0.5})
 
 
+@pytest.mark.exhaustive(keep=["dion$", "muon$", "adam"])
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_reshard_round_trip_preserves_optimizer_state(case) -> None:

@@ -118,7 +118,7 @@ def run(head: Host, folder: Path, actors: int, before: str = "") -> tuple[int, s
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["second"])
+@pytest.mark.exhaustive
 @needs_root
 def test_run_waits_for_autoscaled_nodes(head: Host, tmp_path: Path) -> None:
     """The head has no place itself. Where they come within seconds, nothing is said of waiting."""

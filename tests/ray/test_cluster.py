@@ -241,6 +241,7 @@ def test_squeezed_placement_gives_actors_fractional_cpus(project: Path, address:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive(keep=["lock-step"])
 @pytest.mark.parametrize(
     ("engine", "changes"),
     [
@@ -291,6 +292,7 @@ def test_cpu_oversubscription_warning_suggests_settings(capsys: pytest.CaptureFi
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_partially_uploaded_corpus_is_rejected(project: Path, address: str) -> None:
     for name in "ab":
         (project / f"{name}.md").write_text(f"{name} line of text\n" * 300)

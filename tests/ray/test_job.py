@@ -117,6 +117,7 @@ def inside(tmp_path: Path) -> Path:
     return tmp_path / "work"
 
 
+@pytest.mark.exhaustive
 def test_submitted_run_writes_to_a_url_and_equals_a_local_run(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "mine"
     engine = ["--engine", "ray", "--ray-address", "auto", "--set", "engine.actors=2"]
@@ -128,7 +129,7 @@ def test_submitted_run_writes_to_a_url_and_equals_a_local_run(submit: Submit, in
 
 
 @pytest.mark.exhaustive
-def test_a_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside: Path, tmp_path: Path) -> None:
+def test_submitted_sweep_runs_its_points_on_the_cluster(submit: Submit, inside: Path, tmp_path: Path) -> None:
     out = tmp_path / "bucket" / "sweep"
     command = [*SIMDIST, "sweep", "scenario.yaml", "--over", "seed=0,1,2", "--ray-address", "auto"]
     done = submit(inside, *command, "--out", f"file://{out}")

@@ -23,7 +23,7 @@ def address() -> Iterator[str]:
         yield cluster.address
 
 
-@pytest.mark.exhaustive(keep=["^2-2"])
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("replicas", "shards", "on_nodes"), [(2, 2, [2, 2]), (1, 2, [1, 1])])
 def test_shards_share_a_node_unless_there_is_only_one_replica(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replicas: int, shards: int, on_nodes: list[int]

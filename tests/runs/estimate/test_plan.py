@@ -258,7 +258,7 @@ def test_phases_add_up_to_the_step() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["4096"])
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("replicas", "shards"), [(32, 128), (1, 4096)])
 def test_405_billion_parameters_on_4096_workers_are_planned_in_4_gigabytes(replicas: int, shards: int) -> None:
     """Muon's all-to-all among 4,096 is 17 million messages at once."""
