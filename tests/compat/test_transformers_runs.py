@@ -119,7 +119,8 @@ class TestStoredConfiguration:
         for run in (changed, simdist.run("stopped", "edited", steps=1, progress=False)):
             assert run.parameters["model.layers.1.input_layernorm.weight"].shape == (8,)
 
-    def test_ray_actors_receive_it(self, stopped, tmp_path):
+    def test_ray_actors_receive_it(self, stopped, tmp_path, monkeypatch):
+        monkeypatch.setattr("simdist.ray.runtime_env._was_uploaded", lambda: False)  # asks the actor's Ray
         self.edit_model(tmp_path, hidden_act="relu")
         inputs = pickle.loads(pickle.dumps(DriverInputs.from_scenario(stopped.scenario, None)))
         assert inputs.load_scenario().workload.load_config().hidden_act == "silu"
