@@ -26,10 +26,30 @@ SCRIPTS = sorted(
 )
 
 #: the ground floor: what every room may import
-GROUND = {"url_redaction", "errors", "units", "settings", "registry", "named_config", "compute_types"}
+GROUND = {
+    "url_redaction",
+    "errors",
+    "units",
+    "settings",
+    "registry",
+    "named_config",
+    "compute_types",
+    "caller_warnings",
+}
 
-#: Outside the layers: any package may import it and it may import any package, but never in a cycle.
+#: Outside the layers: it may import any package, but never in a cycle.
 COMPAT = "compat"
+
+#: The only modules that import it, by the kind of old input that enters there.
+COMPAT_BOUNDARIES = {
+    "imports": "__init__",
+    "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
+    "communication/algorithms/nccl communication/algorithms/double_binary_tree",
+    "folders": "results/io/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
+    "runs/sweep/runner",
+    "checkpoints": "results/io/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
+    "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
+}
 
 #: room -> the rooms that it may import, besides the ground floor. One line per room, and no circle (see below)
 ROOMS = {
@@ -272,6 +292,12 @@ def test_who_imports_whom() -> None:
             if module and not within(module, allowed):
                 wrong.append(f"{file}:{found.line}: {room} may not import {found.module}")
     assert not wrong, "\n".join(wrong)
+
+
+def test_compat_is_imported_only_at_the_boundaries() -> None:
+    outside = [file for file in FILES if room_of(file) != COMPAT]
+    importers = {file for file in outside for one in imports_of(file) if within(one.module, {"simdist.compat"})}
+    assert importers == {f"simdist/{name}.py" for names in COMPAT_BOUNDARIES.values() for name in names.split()}
 
 
 def test_modules_have_no_circle() -> None:

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.api.plots import Plots
-from simdist.compat.deprecation import warn_caller
-from simdist.compat.numerics import NumericsWarning
+from simdist.caller_warnings import warn_caller
 from simdist.errors import InputError
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
 from simdist.named_config import to_plain_data
@@ -22,6 +21,7 @@ from simdist.results.compare.warnings import describe_revisions
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run as Record
 from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run
+from simdist.results.numerics import NumericsWarning
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import KINDS, Scenario

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from simdist.api.results import Run, Study
-from simdist.compat.reruns import warn_of_rerun
 from simdist.errors import InputError, RunError
 from simdist.files.import_trust import block_bundled_imports
 from simdist.files.remote import is_url
@@ -21,6 +20,7 @@ from simdist.results.io.schemas import read_yaml
 from simdist.results.progress import Progress
 from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
+from simdist.runs.reruns import warn_of_rerun
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.launch_loading import load_launch

@@ -9,8 +9,8 @@ from typing import Annotated, Any, get_args
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator
 
+from simdist.caller_warnings import warn_caller
 from simdist.codecs.codec import Codec, codec_named, codecs
-from simdist.compat.deprecation import warn_caller
 from simdist.registry import MAIN, parse_call, to_absolute_import_path
 from simdist.settings import Coerced
 

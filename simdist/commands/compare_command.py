@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from rich.console import Console
 
-from simdist.compat.numerics import infer_revision
 from simdist.errors import InputError
 from simdist.results.compare.loss_metrics import lacks_loss
 from simdist.results.compare.timings import mean_step_seconds
@@ -20,6 +19,7 @@ from simdist.results.config_diff import diff_configs
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
 from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
+from simdist.results.numerics import infer_revision
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.units import format_size, format_time
 

@@ -10,7 +10,6 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
@@ -29,6 +28,7 @@ from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
 from simdist.runs.retime.comparison import build_comparison
+from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 

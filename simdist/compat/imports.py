@@ -10,6 +10,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
+from simdist.compat.legacy_mixins import RESTORED_CLASSES, restore_classes
 from simdist.compat.moved_modules import MOVED_MODULES
 from simdist.compat.renamed_names import RENAMED_NAMES
 
@@ -85,6 +86,7 @@ class _Finder:
 
     def __init__(self) -> None:
         self._parents = {path.rpartition(".")[0] for path in MOVED_MODULES}
+        self._adapted = {*self._parents, *RENAMED_NAMES, *RESTORED_CLASSES}
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if not fullname.startswith("simdist."):
@@ -97,7 +99,7 @@ class _Finder:
                 return None
             loader = _AliasLoader()
             return ModuleSpec(fullname, loader, is_package=fullname in self._parents)
-        if (fullname in RENAMED_NAMES or fullname in self._parents) and (spec := PathFinder.find_spec(fullname, path)):
+        if fullname in self._adapted and (spec := PathFinder.find_spec(fullname, path)):
             loader = _OldNamesLoader(spec.loader)
             spec.loader = loader
             return spec
@@ -130,7 +132,7 @@ class _AliasLoader:
 
 
 class _OldNamesLoader:
-    """Wrapper around a module's loader that adds the lookup of old names after the module has run."""
+    """Wrapper around a module's loader that adds old names and class members after the module has run."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -141,4 +143,5 @@ class _OldNamesLoader:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+        restore_classes(module)
         _serve_old_names(module)

@@ -1,9 +1,12 @@
-"""Methods and attributes removed since release b096ffa, restored on the current classes by mixins and hooks."""
+"""Methods and attributes removed since release b096ffa, restored when a class is imported or subclassed."""
 
 from __future__ import annotations
 
+from functools import wraps
+from types import ModuleType
 from typing import Any, cast
 
+from simdist.compat import signatures
 from simdist.compat.signatures import accept_keyword
 
 
@@ -104,3 +107,45 @@ class LegacyUnit:
     """Mixin that restores the ``Unit.activations`` attribute of earlier releases."""
 
     activations: Any = None
+
+
+def _restore_members(cls: type, mixin: type) -> None:
+    for name, member in vars(mixin).items():
+        if not name.startswith("__"):
+            setattr(cls, name, member)
+
+
+def _restore_layout(cls: Any, mixin: type) -> None:
+    _restore_members(cls, mixin)
+    shard = cls.shard
+    cls.shard = wraps(shard)(lambda self, full, worker: adapt_shards(self, shard(self, full, worker), worker))
+
+
+def _restore_init(cls: type, adapter: Any) -> None:
+    signatures.accept_old_arguments(adapter)(cls)
+
+
+#: By module: a class, the function that restores part of its former interface, and that part.
+RESTORED_CLASSES: dict[str, list[tuple[str, Any, Any]]] = {
+    "simdist.optimizers.param_groups": [("Assignment", _restore_init, signatures.init_assignment)],
+    "simdist.optimizers.stack": [("Stack", _restore_init, signatures.init_stack)],
+    "simdist.parallelism.grad_reduction": [("Reduction", _restore_members, LegacyReduction)],
+    "simdist.parallelism.job": [("Job", _restore_init, signatures.init_job)],
+    "simdist.parallelism.layout": [("Layout", _restore_layout, LegacyLayout)],
+    "simdist.parallelism.unit_layout": [("UnitLayout", _restore_init, signatures.init_unit_layout)],
+    "simdist.timing.graph.tasks": [("GraphBuilder", _restore_members, LegacyGraphBuilder)],
+    "simdist.timing.overlap.passes": [
+        ("RecordedPass", _restore_init, signatures.init_pass),
+        ("PassOverlap", _restore_members, LegacyPassOverlap),
+    ],
+    "simdist.workloads.workload": [
+        ("Unit", _restore_init, signatures.init_unit),
+        ("Unit", _restore_members, LegacyUnit),
+    ],
+}
+
+
+def restore_classes(module: ModuleType) -> None:
+    """Give the classes of a module that was just imported the members and signatures of earlier releases."""
+    for name, restore, part in RESTORED_CLASSES.get(module.__name__, ()):
+        restore(getattr(module, name), part)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar
@@ -12,6 +11,8 @@ Class = TypeVar("Class", bound=type)
 
 def accept_keyword(cls: type, method: str, old: str, new: str) -> None:
     """Patch ``cls.method`` to accept the keyword ``old`` as an alias of its argument ``new``."""
+    import inspect  # slow to import, and `import simdist` loads this module
+
     function = vars(cls).get(method)
     if not inspect.isfunction(function) or new not in inspect.signature(function).parameters:
         return

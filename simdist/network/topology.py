@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal
 import networkx as nx
 from pydantic import AfterValidator, model_validator
 
-from simdist.compat.deprecation import warn_caller
+from simdist.caller_warnings import warn_caller
 from simdist.compat.keys import translate_collectives
 from simdist.errors import InputError
 from simdist.network.link_settings import LinkSettings

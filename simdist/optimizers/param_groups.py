@@ -10,7 +10,6 @@ from typing import Any, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.signatures import accept_old_arguments, init_assignment
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.program import Worker
@@ -34,7 +33,6 @@ class ParameterInfo(Protocol):
 WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
 
 
-@accept_old_arguments(init_assignment)
 @dataclass(frozen=True)
 class Assignment:
     """A group of same-shape parameters and the (main or auxiliary) optimizer that updates them.

@@ -9,11 +9,9 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from simdist.compat.signatures import accept_old_arguments, init_stack
 from simdist.program import MeshShape, Worker
 
 
-@accept_old_arguments(init_stack)
 @dataclass(frozen=True)
 class Stack:
     """A batch of parameters with the same shape and role that one optimizer updates together.

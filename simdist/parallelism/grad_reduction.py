@@ -18,7 +18,6 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attacks import Attack
-from simdist.compat.legacy_mixins import LegacyReduction
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
@@ -51,7 +50,7 @@ class Compressions:
 
 
 @dataclass(frozen=True)
-class Reduction(LegacyReduction):
+class Reduction:
     """The reduction of per-worker gradients to the mean gradient shards that the optimizers consume.
 
     Attributes:

@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from simdist.aggregation.attacks import Attack
-from simdist.compat.signatures import accept_old_arguments, init_job
 from simdist.compute_types import Checkpointing, MatmulDtype
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Task
 
 
-@accept_old_arguments(init_job)
 @dataclass(frozen=True)
 class Job:
     """A training job: the task, optimizer, mesh and training options.

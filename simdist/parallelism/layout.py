@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.legacy_mixins import LegacyLayout, adapt_shards
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_front, stacks
@@ -37,7 +36,7 @@ Values = dict[str, Tensor]
 GradientSync: TypeAlias = Literal["by_unit", "once"]
 
 
-class Layout(LegacyLayout):
+class Layout:
     """The sharding of a model's parameters, grouped into FSDP units for communication and stacks for the optimizers.
 
     A stack holds equally shaped parameters in one tensor.
@@ -147,7 +146,7 @@ class Layout(LegacyLayout):
             for piece in unit.pieces:
                 chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
                 local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
-        return adapt_shards(self, local, worker)
+        return local
 
     def stack(self, local: Values) -> list[Tensor]:
         """Stack same-shape shards into zero-padded ``[..., parameters, rows, ...]`` tensors for the optimizers."""

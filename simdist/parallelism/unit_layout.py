@@ -8,7 +8,6 @@ from math import prod
 import torch
 from torch import Tensor
 
-from simdist.compat.signatures import accept_old_arguments, init_unit_layout
 from simdist.compute_types import RecomputeFractions
 from simdist.program import Worker
 from simdist.program.transfer_labels import Wire
@@ -89,7 +88,6 @@ class Piece:
         return torch.where(real.reshape(*real.shape, *(1 for _ in self.shape[1:])), x, 0)
 
 
-@accept_old_arguments(init_unit_layout)
 @dataclass(frozen=True)
 class UnitLayout:
     """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.

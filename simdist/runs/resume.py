@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.compat.folder_format import check_folder
 from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
 from simdist.errors import InputError, format_command
+from simdist.files.folder_format import check_folder
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder

@@ -14,8 +14,8 @@ from typing import Any, Literal
 
 from pydantic import ValidationError
 
-from simdist.compat.folder_format import check_folder
 from simdist.errors import InputError, SimdistError, format_command, trap_exit
+from simdist.files.folder_format import check_folder
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.registry import load_file

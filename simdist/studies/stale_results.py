@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError
+from simdist.files.folder_format import find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind, is_vacant
 from simdist.results.io.run_reader import TUNING_FILE
 from simdist.results.io.schemas import SavedScenario, read_json, read_yaml

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.folder_format import find_run_folders
 from simdist.errors import InputError, RunError
+from simdist.files.folder_format import find_run_folders
 from simdist.results.io.atomic import atomic_file
 from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver

@@ -16,9 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.folder_format import find_run_folders
-from simdist.compat.reruns import warn_of_reuse
 from simdist.errors import InputError, RunError
+from simdist.files.folder_format import find_run_folders
 from simdist.named_config import to_plain_data
 from simdist.results.config_diff import canonical_json, flatten_config, flatten_with_indices
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind
@@ -26,6 +25,7 @@ from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import read_steps, read_yaml
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
+from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.sweep.naming import LABEL, folder_name, value_label
 from simdist.runs.sweep.runner import (
     Launcher,

@@ -18,8 +18,7 @@ import torch
 from torch import Tensor
 
 from simdist.compat.legacy_activation_memory import derive_footprints
-from simdist.compat.legacy_mixins import LegacyTask, LegacyUnit
-from simdist.compat.signatures import accept_old_arguments, init_unit
+from simdist.compat.legacy_mixins import LegacyTask
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.errors import InputError
 from simdist.program.forward_segment import ForwardSegment
@@ -68,9 +67,8 @@ class ParamSpec:
         return self.trained and self.reached
 
 
-@accept_old_arguments(init_unit)
 @dataclass(frozen=True)
-class Unit(LegacyUnit):
+class Unit:
     """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.
 
     Attributes:

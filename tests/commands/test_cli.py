@@ -16,11 +16,11 @@ import pytest
 
 import simdist.runs
 from simdist.commands.cli import app
-from simdist.compat.numerics import NUMERICS_REVISION
 from simdist.errors import InputError, RunError
 from simdist.files.yaml_io import parse_yaml
 from simdist.network import topologies
 from simdist.optimizers import AdamW, OrthDion, optimizers
+from simdist.results.numerics import NUMERICS_REVISION
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.sweep import runner
 from simdist.runs.sweep.grid import use_existing_folder_names

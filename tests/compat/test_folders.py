@@ -9,10 +9,10 @@ import pandas
 import pytest
 
 import simdist
-from simdist.compat.folder_format import FORMAT_VERSION, infer_format
-from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
+from simdist.files.folder_format import FORMAT_VERSION, infer_format
 from simdist.files.yaml_io import parse_yaml
 from simdist.results.compare.comparison import compare
+from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
 from simdist.results.reporting.headline import state_conclusion
 from tests.compat.make_folders import COMMANDS, FIXTURES, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
 from tests.runs import resumed_runs

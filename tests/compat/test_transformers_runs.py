@@ -18,7 +18,7 @@ from tests.compat import test_checkpoints
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, MODELS, RESOLVED_DIFFERENTLY
 from tests.compat.test_checkpoints import FIXTURES, assert_original_losses, read_json
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.compat.numerics.NumericsWarning")]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.results.numerics.NumericsWarning")]
 
 FOLDER_RUNS = [*(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY), "57853e25/folder-width", "57853e25/folder-window"]
 

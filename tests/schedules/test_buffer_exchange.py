@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import simdist
-from simdist.compat.numerics import list_corrections
+from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_task
 from simdist.runs.estimate.core import plan
 from simdist.workloads import ModuleWorkload

@@ -101,7 +101,7 @@ def run(
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(prepend_network(network, changes), engine)
-    from simdist.compat.reruns import warn_of_rerun
+    from simdist.runs.reruns import warn_of_rerun
 
     with block_bundled_imports(scenario, [parse_set(overrides), track], trust):
         warn_of_rerun(scenario)
@@ -203,7 +203,7 @@ def sweep(
 
     overrides = collect_overrides(prepend_network(network, changes, over), engine)
     networks = parse_over(retime or [], "--retime")
-    from simdist.compat.reruns import warn_of_rerun
+    from simdist.runs.reruns import warn_of_rerun
 
     with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         warn_of_rerun(scenario)
@@ -255,7 +255,7 @@ def tune(
     from simdist.scenario.loading import load, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
-    from simdist.compat.reruns import warn_of_rerun
+    from simdist.runs.reruns import warn_of_rerun
 
     with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
         warn_of_rerun(scenario)
@@ -300,7 +300,7 @@ def study(
     from simdist.studies.overrides import override_study
 
     overrides = parse_set(collect_overrides(changes, engine))
-    from simdist.compat.reruns import warn_of_rerun
+    from simdist.runs.reruns import warn_of_rerun
 
     with block_bundled_imports(file, [overrides, track], trust):
         warn_of_rerun(file)

@@ -12,12 +12,12 @@ from itertools import groupby
 
 import numpy as np
 
-from simdist.compat.labels import modernize_scenario
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs
 from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Ranking, rank_methods
+from simdist.results.compare.stored_labels import modernize_scenario
 from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets
 from simdist.results.io.schemas import Column
 

@@ -12,7 +12,6 @@ from statistics import fmean
 
 import numpy as np
 
-from simdist.compat.labels import modernize_label
 from simdist.results.compare.budgets import merge_budgets
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import (
@@ -26,6 +25,7 @@ from simdist.results.compare.loss_metrics import (
 from simdist.results.compare.methods import Method, find_lower_target, group_methods
 from simdist.results.compare.one_site import OneSiteReference, OneSiteTimes, find_reference
 from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
     Timings,
     collect_timings,

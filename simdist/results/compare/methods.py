@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from simdist.compat.labels import modernize_scenario
 from simdist.errors import InputError
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, mean_over_seeds
 from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, identify_runs
 from simdist.results.compare.labels import format_setting
 from simdist.results.compare.loss_metrics import LossKind, Target, choose_loss_kind, final_loss, lacks_loss
+from simdist.results.compare.stored_labels import modernize_scenario
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Run
 

@@ -9,18 +9,18 @@ from typing import Any
 
 import numpy as np
 
-from simdist.compat.labels import modernize_label
-from simdist.compat.numerics import infer_revision, list_corrections
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import list_budget_caveats
 from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
+from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import hash_results
 from simdist.results.imported_losses import describe_estimate
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.environment import latest_fingerprint
 from simdist.results.io.run_reader import Run
 from simdist.results.io.tuning_file import TuningRecord, quick_study_name
+from simdist.results.numerics import infer_revision, list_corrections
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 
 #: numerics fingerprint entries to compare; the thread count follows from the engine, which the report shows

@@ -1,8 +1,8 @@
 """Contents of ``environment.json``: the code, data and machines a run used, and any changes when it was resumed.
 
 ====================== =================================================================================================
-``format_version``     version of the folder format (:mod:`simdist.compat.folder_format`)
-``numerics_revision``  numerics revision at the first step (:mod:`simdist.compat.numerics`)
+``format_version``     version of the folder format (:mod:`simdist.files.folder_format`)
+``numerics_revision``  numerics revision at the first step (:mod:`simdist.results.numerics`)
 ``numerics_changes``   one item per resume under another revision: ``after_step`` and ``revision``
 ``seed``               the scenario's seed
 ``scenario_sha256``    hash of the content of ``scenario.yaml``; a run with an edited scenario cannot be retimed

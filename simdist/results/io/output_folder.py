@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from simdist.compat.folder_format import check_folder
 from simdist.errors import InputError, RunError
+from simdist.files.folder_format import check_folder
 from simdist.results.io.atomic import TEMP_SUFFIX, remove_path
 
 FolderKind = Literal["plan", "run", "sweep", "study", "tuning"]

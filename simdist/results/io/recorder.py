@@ -16,15 +16,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from simdist.communication.ledger import Ledger
-from simdist.compat.folder_format import FORMAT_VERSION
-from simdist.compat.numerics import NUMERICS_REVISION, record_revision
 from simdist.errors import InputError, RunError
+from simdist.files.folder_format import FORMAT_VERSION
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
 from simdist.results.io.atomic import atomic_file, atomic_file_set
 from simdist.results.io.environment import describe_machine, record_nodes
 from simdist.results.io.schemas import Column, MeshChange, hash_scenario, parse_stored_yaml
 from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
+from simdist.results.numerics import NUMERICS_REVISION, record_revision
 from simdist.url_redaction import redact_data
 
 if TYPE_CHECKING:

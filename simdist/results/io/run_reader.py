@@ -16,10 +16,10 @@ from typing import Any, TypeAlias
 import numpy as np
 import pyarrow
 
-from simdist.compat.folder_format import check_folder
 from simdist.compat.scenario_comparison import align_conditions, align_scenario, upgrade_scenario
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
+from simdist.files.folder_format import check_folder
 from simdist.results.compare.display_order import sweep_sort_key
 from simdist.results.compare.grouping import label_runs
 from simdist.results.io.repetition import get_repetition

@@ -20,8 +20,8 @@ import pyarrow.parquet
 from numpy.typing import NDArray
 from pydantic import ConfigDict, Field, ValidationError
 
-from simdist.compat.folder_format import check_format
 from simdist.errors import InputError
+from simdist.files.folder_format import check_format
 from simdist.files.yaml_io import parse_yaml
 from simdist.results.io.arrow_arrays import to_float64
 from simdist.results.io.step_columns import COLUMNS

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from simdist.compat.labels import modernize_label
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.grouping import format_hyperparameters
@@ -16,6 +15,7 @@ from simdist.results.compare.labels import join_words, rate_label
 from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.io.tuning_file import TuningRecord
 from simdist.results.summary_tables.base import (

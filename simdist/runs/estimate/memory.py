@@ -21,9 +21,9 @@ import torch
 
 from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
-from simdist.compat.plan_fields import summarize_memory
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
+from simdist.runs.estimate.memory_fields import summarize_memory
 from simdist.runs.estimate.stage_memory import track_stage_memory
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.roofline import OPTIMIZER

@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.compat.recordings import lacks_costs
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
 from simdist.results.io.operation_log import ProgramFile, read_program
@@ -32,6 +31,7 @@ from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
+from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
 from simdist.runs.timing_builders import build_step_simulator, build_timeline, describe_routing
 from simdist.scenario.timing_config import Conditions
@@ -46,7 +46,7 @@ class RecordedRun(ABC):
     Attributes:
         steps: the run's ``steps.parquet``.
         summary: the run's ``summary.json``.
-        missing_costs: whether the recording lacks compute costs; see :func:`simdist.compat.recordings.lacks_costs`.
+        missing_costs: whether the recording lacks compute costs; see :func:`lacks_costs`.
     """
 
     def __init__(self, folder: Path) -> None:

@@ -15,7 +15,6 @@ from typing import Any
 
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
-from simdist.compat.recordings import lacks_costs
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison
@@ -32,6 +31,7 @@ from simdist.results.summary_tables.utilization import (
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_timing_config, reject_time_overflow
+from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import UNLIMITED_SPEED, depends_on_bandwidth, find_limiting_settings
 from simdist.scenario.overrides import override

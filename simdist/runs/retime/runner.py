@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.recordings import MISSING_COSTS_NOTE
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.named_config import to_plain_data
@@ -20,6 +19,7 @@ from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
+from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import (

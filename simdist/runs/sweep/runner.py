@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
-from simdist.compat.reruns import warn_of_reuse
 from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, SimdistError
@@ -20,6 +19,7 @@ from simdist.results.io.output_folder import claim_folder, detect_folder_kind, i
 from simdist.results.io.schemas import Environment, Summary, hash_scenario, read_json, read_yaml
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.observers import RunObserver, SweepObserver
+from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.naming import LABEL

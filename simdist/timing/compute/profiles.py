@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from simdist.compat.deprecation import warn_deprecated
+from simdist.caller_warnings import warn_deprecated
 from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
-from simdist.compat.legacy_mixins import LegacyGraphBuilder
 from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.graph.step_items import StepItem, StepPosition
 
@@ -104,7 +103,7 @@ class StepGraph:
         return tuple(map(tuple, dependents))
 
 
-class GraphBuilder(LegacyGraphBuilder):
+class GraphBuilder:
     """Builder that converts the operations of a training step to a graph of tasks on CUDA-like streams."""
 
     def __init__(self, step: StepOps) -> None:

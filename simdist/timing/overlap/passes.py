@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from typing import ClassVar, TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.compat.legacy_mixins import LegacyPassOverlap
-from simdist.compat.signatures import accept_old_arguments, init_pass
 from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD
 from simdist.timing.compute.roofline import PASSES
 from simdist.timing.graph.tasks import GraphBuilder, StepGraph, parallel_stream
@@ -19,7 +17,6 @@ COMPRESSION_STREAM = "compression"
 _BLOCKING = TENSOR_FORWARD, TENSOR_BACKWARD
 
 
-@accept_old_arguments(init_pass)
 @dataclass
 class RecordedPass:
     """One FSDP unit's forward or backward pass, as indices of the step's waves (sets of operations issued together).
@@ -52,7 +49,7 @@ class BarrierWave:
 StepSection: TypeAlias = "list[RecordedPass] | BarrierWave"
 
 
-class PassOverlap(Overlap, LegacyPassOverlap):
+class PassOverlap(Overlap):
     """Base class for policies that overlap communication only with forward and backward passes.
 
     The rest of the step, such as the optimizer update, runs sequentially.

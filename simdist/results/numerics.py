@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from simdist.compat.folder_format import infer_format
+from simdist.files.folder_format import infer_format
 
 _EXACT = (None, "fp32", "fp64")
 _ROBUST = ("median", "trimmed_mean", "mean_around_median", "krum", "geometric_median", "centred_clipping", "nnm")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from simdist.compat.deprecation import warn_caller
-from simdist.compat.folder_format import check_folder, find_run_folders
-from simdist.compat.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
+from simdist.caller_warnings import warn_caller
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError
+from simdist.files.folder_format import check_folder, find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml
+from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
 
 
 def warn_of_rerun(source: str | Path) -> None:
