@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from rich.table import Column, Table
 from simdist.results.io.step_columns import DETECTION_COLUMNS
 from simdist.units import format_size, format_time
 
+LOADING = "loading the model and data"
+
 
 class Progress:
     """A progress bar that shows the step, loss, simulated time and bytes sent.
@@ -25,7 +28,7 @@ class Progress:
         starting: status text shown until the first step completes.
     """
 
-    def __init__(self, title: str, steps: int, visible: bool, starting: str = "") -> None:
+    def __init__(self, title: str, steps: int, visible: bool, starting: str = LOADING) -> None:
         # in notebooks, rich can draw live output only through ipywidgets
         self._cell = _CellLine() if visible and Console().is_jupyter else None
         self._bar = Bar(
@@ -68,6 +71,18 @@ class Progress:
         self._bar.stop()
         if self._cell is not None:
             self._cell.show(self._bar, ends=True)
+
+
+@contextmanager
+def show_loading(visible: bool) -> Iterator[None]:
+    """Show on a terminal that the model and data are loading, and for how long, until the block ends."""
+    console = Console(stderr=True, force_jupyter=False)
+    if not (visible and console.is_terminal):
+        yield
+        return
+    with Bar(TextColumn(LOADING), TimeElapsedColumn(), console=console, transient=True, redirect_stdout=False) as bar:
+        bar.add_task("")
+        yield
 
 
 class _CellLine:

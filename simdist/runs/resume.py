@@ -15,6 +15,7 @@ from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
+from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.observers import RunObserver
@@ -117,7 +118,8 @@ def resume_locked(
     scenario = restore_model(override(scenario, find_former_defaults(folder, scenario.to_dict())), folder)
     environment = read_json(folder / "environment.json", Environment)
     scenario = keep_shard_count(scenario, environment)
-    job, pricer = prepare_run(scenario)
+    with show_loading(progress is True):
+        job, pricer = prepare_run(scenario)
     task = job.task
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):

@@ -16,7 +16,7 @@ from simdist.machine.numerics_fingerprint import get_fingerprint
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.results.io.recorder import Recorder
-from simdist.results.progress import Progress, print_summary
+from simdist.results.progress import Progress, print_summary, show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.data_partition import describe_partition
@@ -64,9 +64,10 @@ def run(
         reject_client_address(ray_address)
     elif scenario.engine.name == "ray":
         preload_workers()
-    job, pricer = prepare_run(scenario)
-    # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
-    environment = _describe_environment(scenario, job)
+    with show_loading(progress is True):
+        job, pricer = prepare_run(scenario)
+        # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
+        environment = _describe_environment(scenario, job)
     with create_run_folder(scenario, out, environment) as (recorder, roll_back):
         return execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, roll_back, shown, hooks)
 
