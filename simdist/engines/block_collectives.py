@@ -144,8 +144,8 @@ class BlockAllReduce(BlockCollective):
         return x
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
-        """Return each local rank's output, given the reduced tensor."""
-        return [self.coder.finalize_sum(total, lead=0)] * len(group.local)
+        """Return each local rank's output, given the sum."""
+        return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
 
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
@@ -158,8 +158,6 @@ class BlockAllReduce(BlockCollective):
                         partial[node] = next(arrived[block])
             # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
             total = combine_subtree_sums(0, group.size, partial).to(self.dtype)
-            if self.first.mean:
-                total = total / group.size
             for rank, x in zip(group.local, self.deliver(total, group), strict=True):
                 result[self.local_position(group_index, rank)] = x
         return result
@@ -175,7 +173,8 @@ class BlockReduceScatter(BlockAllReduce):
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         # The total has exactly one chunk per local rank.
-        return [_dense(select_chunk(total, self.first.dim, i, len(group.local))) for i in range(len(group.local))]
+        chunks = (select_chunk(total, self.first.dim, i, len(group.local)) for i in range(len(group.local)))
+        return [(x / group.size).contiguous() if self.first.mean else _dense(x) for x in chunks]
 
 
 class BlockAllGather(BlockCollective):

@@ -49,7 +49,9 @@ class RunningSum:
             path.append((low, middle) if rank < middle else (middle, high))
         node = path.pop()
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
-            value = self.subtrees.pop(left) + value
+            # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
+            earlier = self.subtrees.pop(left)
+            value = earlier.add_(value) if left[1] - left[0] > 1 else earlier + value
             node = path.pop()
         self.subtrees[node] = value
 

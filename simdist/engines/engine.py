@@ -162,7 +162,7 @@ class LocalEngine(Engine):
 
     @property
     def intact_after(self) -> int | None:
-        return self._block.completed
+        return self._block.completed if self._block.intact else None
 
     def parameters(self) -> dict[str, Tensor]:
         return self._block.parameters()

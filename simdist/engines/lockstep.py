@@ -28,7 +28,7 @@ from simdist.errors import InputError, ProgramError, trap_exit
 from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
 from simdist.program import MeshShape, Worker
-from simdist.program.program import Program
+from simdist.program.program import Donation, Program
 from simdist.program.requests import Request, Wave
 from simdist.program.state_serialization import find_device, from_plain, to_plain
 
@@ -193,6 +193,12 @@ class LockstepBlock:
         self.states: list[Any] = []
         #: The last step that all workers completed. ``states`` are the states after that step.
         self.completed = 0
+        self._donation: Donation | None = Donation()
+
+    @property
+    def intact(self) -> bool:
+        """Whether ``states`` are unmodified, which a step that failed during an in-place update does not leave them."""
+        return self._donation is None or not self._donation.used
 
     @trap_exit(ProgramError)
     def start(self) -> None:
@@ -209,6 +215,7 @@ class LockstepBlock:
         self.resolver.step = step
         for worker in self.workers:
             worker.observations.clear()
+        self.program.accept_donation(self._donation, step)
         with disable_full_gc():
             results, ops = self._drive(
                 [self.program.step(worker, old, step) for worker, old in zip(self.workers, self.states, strict=True)],
@@ -216,7 +223,7 @@ class LockstepBlock:
             )
         self.resolver.finish()
         self.states = [state for state, _ in results]
-        self.completed = step
+        self.completed, self._donation = step, Donation()
         report = {key: to_python_scalar(value) for key, value in results[0][1].items()}
         observations = [{k: to_python_scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
         return StepOutcome(step, ops, report, observations)
@@ -248,7 +255,8 @@ class LockstepBlock:
             self.states = [from_plain(like, plain) for like, plain in zip(self.states, saved, strict=True)]
         except ProgramError as error:
             raise InputError(f"the checkpoint does not fit this program: {error}") from error
-        self.completed = step
+        # Restored workers may share tensors, until a step has given each its own.
+        self.completed, self._donation = step, None
 
     @property
     def _form(self) -> StateForm:

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.blockwise import map_blockwise
+from simdist.linalg.blockwise import iter_blocks, map_blockwise
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.moments import AdamSettings, MomentOrder, bound_adam_mean
 from simdist.program import Worker
@@ -70,6 +70,24 @@ class AdamWBase(Rule):
 
         new, mean, square = map_blockwise(formula, grad, x, state.mean, state.square, *corrections)
         return new, AdamWState(mean, square, step)
+
+    def update_in_place(self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float) -> AdamWState | None:
+        if type(self).update is not AdamWBase.update:
+            return None
+        tensors = x, grad, state.mean, state.square
+        # Stacked replicas may still share one copy.
+        if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in tensors):
+            return None
+        (beta1, beta2), step = self.betas, state.step + 1
+        corrections = [(1 - b**step).to(x.dtype).expand_as(x) if step.ndim else 1 - b**step for b in self.betas]
+        for block in iter_blocks(x.shape):
+            param, g, mean, square, first, second = (t[block] if t.ndim else t for t in (*tensors, *corrections))
+            change = (1 - beta1) * g
+            mean.mul_(beta1).add_(change)
+            square.mul_(beta2).add_(torch.mul(g, g, out=change).mul_(1 - beta2))
+            torch.div(mean, first, out=change).mul_(lr).div_((square / second).sqrt_().add_(self.eps))
+            torch.sub(self.decayed(stack, param, lr), change, out=param)
+        return AdamWState(state.mean, state.square, step)
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return super().state_bytes((state.mean, state.square), worker)

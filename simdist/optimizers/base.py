@@ -187,6 +187,13 @@ class Rule(Settings, ABC):
         already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
         """
 
+    def update_in_place(self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float) -> Any:
+        """Optionally do :meth:`update` by overwriting ``x`` and ``state``, with the same bits; return the new state.
+
+        It is called for large stacks that nothing else reads. Return None, without writing, to decline.
+        """
+        return None
+
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:
         """Return this worker's rows of the parameters to use for evaluation, in the layout of ``x``.
 

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from simdist.compute_types import to_matmul_dtype
+from simdist.linalg.blockwise import has_blocks
 from simdist.linalg.costs import Cost
 from simdist.optimizers.base import StepInputs
 from simdist.optimizers.param_groups import Assignment
 from simdist.program import Worker
+from simdist.program.program import Donation
 from simdist.program.purity_checks import check_purity, isolate_inputs
 
 
@@ -55,22 +57,39 @@ async def prepare_updates(
     return prepared
 
 
+def select_donation(
+    donation: Donation | None, a: Assignment, x: Tensor, reached: Mapping[str, Tensor]
+) -> Donation | None:
+    """Return ``donation`` if the stack ``x`` is large, and none of its parameters will have its update undone.
+
+    Args:
+        reached: whether each parameter received a gradient; empty if all always do.
+    """
+    return donation if has_blocks(x) and all(reached[name].all() for name in a.parameters if reached) else None
+
+
 async def apply_update(
-    a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    a: Assignment, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, donation: Donation | None = None
 ) -> tuple[Tensor, Any]:
     """Call :meth:`Rule.update` and record its elementwise cost as one fused kernel.
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
     Dummy matrices that only pad the batch are excluded. The optimizer itself records any compute beyond its per-element
-    FLOPs (:attr:`Rule.operations`).
+    FLOPs (:attr:`Rule.operations`). With a ``donation``, ``x`` and ``state`` may be overwritten.
 
     Raises:
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see
             :func:`simdist.program.purity_checks.check_purity`).
     """
-    (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))
-    with check_purity(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
-        new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
+    new, new_state = x, None
+    if donation is not None:
+        used, donation.used = donation.used, True  # set first, in case of an interrupt
+        new_state = a.rule.update_in_place(a.stack, x, grad, state, lr)
+        donation.used = used or new_state is not None
+    if new_state is None:
+        (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))
+        with check_purity(f"optimizer {a.rule.name!r}", shared, "parameters, a gradient or its state"):
+            new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
     memory_bytes = (1 - a.stack.padding) * (3 * worker.ops.own_bytes(new) + 2 * a.rule.state_bytes(new_state, worker))
     flops = a.rule.operations * (1 - a.stack.padding) * a.stack.local_numel
     await worker.compute(flops, "update", memory_bytes=memory_bytes, work="elementwise", kernels=1)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.meta_tensor_branching import decide
+from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.program import Worker
 from simdist.program.state_serialization import DynamicState
@@ -69,12 +70,7 @@ class Assignment:
             ).contiguous()
         else:
             stacked = torch.stack(values, dim)
-        dummies = self.stack.count - stacked.shape[dim]
-        if not dummies:
-            return stacked
-        shape = list(stacked.shape)
-        shape[dim] = dummies
-        return torch.cat([stacked, stacked.new_zeros(shape)], dim)
+        return pad_batch(stacked, dim, self.stack.count)
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
         """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""

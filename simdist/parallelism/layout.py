@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
 
 Values = dict[str, Tensor]
+#: Elements from which a padded copy of a gradient costs more than packing it with several calls.
+_LARGE_PARAMETER = 2**20
 #: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
 
@@ -197,7 +199,12 @@ class Layout:
         Args:
             dtype: If given, the buffer is cast to this dtype.
         """
-        shards = self.mesh.shards
+        shards, sizes, first = self.mesh.shards, [p.size for p in buffer], gradients[buffer[0].name]
+        if first.is_cpu and shards * max(sizes) > _LARGE_PARAMETER:
+            out = first.new_empty((*first.shape[: -len(buffer[0].shape)], shards, sum(sizes)), dtype=dtype)
+            for piece, chunks in zip(buffer, out.split(sizes, -1), strict=True):
+                piece.write_chunks(gradients[piece.name], chunks)
+            return out.flatten(-2)
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optimizers.cost_accounting import apply_update, prepare_updates
+from simdist.optimizers.cost_accounting import apply_update, prepare_updates, select_donation
 from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import synchronised
@@ -33,7 +33,7 @@ from simdist.parallelism.worker_state import StepGradients
 from simdist.parallelism.worker_state import WorkerState as WorkerState
 from simdist.program import Worker, together
 from simdist.program.offers import differentiate, uniform
-from simdist.program.program import Report
+from simdist.program.program import Donation, Report
 from simdist.program.worker import Gradients
 
 #: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
@@ -79,6 +79,7 @@ class Replica(ReplicaEvaluation):
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
         #: The full initial parameters, which the workers of a process share until the first of them trains.
         self._initial: Values | None = None
+        self.donation: Donation | None = None
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     @uniform
@@ -381,7 +382,9 @@ class Replica(ReplicaEvaluation):
 
         states = await prepare_updates(self.layout.assignments, state.params, stacked, state.rules, worker)
         updates = [
-            apply_update(a, x, grad, rule, job.lr(a.rule, step), named(a))
+            apply_update(
+                a, x, grad, rule, job.lr(a.rule, step), named(a), select_donation(self.donation, a, x, reached)
+            )
             for a, x, grad, rule in zip(self.layout.assignments, state.params, stacked, states, strict=True)
         ]
         del stacked

@@ -62,6 +62,16 @@ class Piece:
         chunks: Tensor = flat.unflatten(-1, (shards, self.size))
         return chunks
 
+    def write_chunks(self, x: Tensor, out: Tensor) -> None:
+        """Write the result of :meth:`chunks` to ``out``, without a padded copy in between."""
+        flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
+        full, rest = divmod(flat.shape[-1], self.size or 1)
+        if full:
+            out[..., :full, :] = flat[..., : full * self.size].unflatten(-1, (full, self.size))
+        if rest:
+            out[..., full, :rest], out[..., full, rest:] = flat[..., -rest:], 0
+        out[..., full + bool(rest) :, :] = 0
+
     def whole(self, chunks: Tensor) -> Tensor:
         """Merge flat chunks ``[..., shards, size]`` into the full, unpadded parameter ``[..., *full_shape]``."""
         flat = chunks.flatten(-2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from torch import Tensor
@@ -11,6 +12,13 @@ from simdist.program.state_serialization import iter_tensors
 from simdist.program.worker import Worker
 
 Report = dict[str, Any]
+
+
+@dataclass
+class Donation:
+    """An engine's permission to overwrite the states that it passes to one step; ``used`` records that it happened."""
+
+    used: bool = False
 
 
 class Program(ABC):
@@ -44,6 +52,9 @@ class Program(ABC):
         of a further model are named ``<model>/<name>``, and are saved in a file of their own.
         Only diagnostic transfers, which cost no bytes or time, may be used to gather the parameters.
         """
+
+    def accept_donation(self, donation: Donation | None, step: int) -> None:  # noqa: B027 - optional
+        """Learn whether ``step`` may update the workers' states in place. By default a program never does."""
 
     def select_final_group(self, worker: Worker) -> Worker:
         """Return ``worker`` restricted to the workers for which :meth:`parameters` returns the model."""

@@ -106,6 +106,11 @@ def _may_have_buffers(scenario: Mapping[str, Any]) -> bool:
     return _get_name(scenario, "workload") not in ("teacher", "digits", "decoder", "byte_gpt")
 
 
+def _stacks_own_task(scenario: Mapping[str, Any]) -> bool:
+    adapted = _get_name(scenario, "workload") in ("module", "transformers")
+    return _stacks_workers(scenario) and _may_have_buffers(scenario) and not adapted
+
+
 def _aggregates_buffers(scenario: Mapping[str, Any]) -> bool:
     robust = any(section.get("name") in _ROBUST or section.get("aggregator") for section in _iter_sections(scenario))
     return robust and _may_have_buffers(scenario) and _get_name(scenario, "schedule") != "every_step"
@@ -127,6 +132,7 @@ CORRECTIONS = (
     Correction(4, "subspace compression leaves the last stage at full rank", _constrains_to_subspace),
     Correction(4, "robust aggregation covers model buffers", _aggregates_buffers),
     Correction(4, "model buffers take time to send, which can reorder a server's messages", _times_buffers),
+    Correction(4, "stacked workers whose batches are views of a dataset share a pass", _stacks_own_task),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

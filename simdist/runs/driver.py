@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from math import prod
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from simdist.errors import SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
+from simdist.machine.limits import machine_memory
 from simdist.machine.signals import DeferredInterrupt
 from simdist.results.io.operation_log import write_program
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
@@ -24,6 +26,8 @@ T = TypeVar("T")
 
 #: Default for ``engine.retries``.
 DEFAULT_RETRIES = 3
+#: Bytes of parameters from which page faults take a large part of a step, and the copies of them at its peak.
+_LARGE_MODEL, _PEAK_COPIES = 2**26, 12
 
 
 def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
@@ -68,8 +72,17 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
                     write_program(recorder.folder / "program.json", record.program)
             return record.collect_results()
 
-    with retain_freed_memory(scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep)):
+    with retain_freed_memory(_reuses_buffers(session)):
         return retry_on_worker_loss(session, attempt, "the last checkpoint")
+
+
+def _reuses_buffers(session: Session) -> bool:
+    """Return whether the process keeps freed memory, which saves page faults but raises its peak by fragmentation."""
+    scenario = session.scenario
+    if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
+        return True
+    size = scenario.torch_dtype.itemsize * sum(prod(p.shape) for unit in session.job.task.units for p in unit.params)
+    return size > _LARGE_MODEL and _PEAK_COPIES * size * scenario.mesh.replicas < machine_memory() / 3
 
 
 def _run_steps(record: RunRecord, saver: RunCheckpointer, interruption: DeferredInterrupt) -> None:

@@ -11,7 +11,7 @@ from simdist.parallelism.replica import Replica, WorkerState
 from simdist.parallelism.replica_statistics import measure_replica_drift
 from simdist.program import Worker
 from simdist.program.offers import uniform
-from simdist.program.program import Program, Report
+from simdist.program.program import Donation, Program, Report
 
 
 class ReplicaProgram(Program):
@@ -42,6 +42,17 @@ class ReplicaProgram(Program):
     def list_model_replicas(self, step: int) -> Sequence[int] | None:
         """Return the replicas that form the model after ``step``, or None if all do."""
         return None
+
+    def ends_with_update(self, step: int) -> bool:
+        """Return whether nothing follows the optimizer in ``step``, and nothing else refers to the trained state."""
+        return False
+
+    def accept_donation(self, donation: Donation | None, step: int) -> None:
+        # A subclass may keep the old state, so each class answers for itself. Validation runs users' code, after whose
+        # failure the old state must still be saved.
+        if "ends_with_update" in vars(type(self)):
+            keeps = self.job.keeps_average or self.job.evaluates(step)
+            self.replica.donation = donation if self.ends_with_update(step) and not keeps else None
 
     async def start(self, worker: Worker) -> Any:
         return await self.replica.start(worker.within("shards") if self.differs else worker)

@@ -36,3 +36,6 @@ class EveryStep(Schedule):
 
 class EveryStepProgram(ReplicaProgram):
     """The synchronous worker program: a single :class:`Replica` that spans the whole mesh."""
+
+    def ends_with_update(self, step: int) -> bool:
+        return True

@@ -61,11 +61,14 @@ class ChunkSizer:
             leaves = make_autograd_leaves(objective, params)
             param_storages = {x.untyped_storage().data_ptr() for x in leaves.values()}
             saved: dict[int, int] = {}
+            # A batch may be a view of the whole dataset, which is in memory anyway.
+            batch = [(x, x.untyped_storage()) for x in tree_leaves(micro.data) if _is_dense(x)]
+            slices = {storage.data_ptr(): x.nbytes for x, storage in batch if storage.nbytes() > 4 * x.nbytes}
 
             def note(x: Tensor) -> Tensor:
                 storage = x.untyped_storage()
                 if storage.data_ptr() not in param_storages:
-                    saved[storage.data_ptr()] = storage.nbytes()
+                    saved[storage.data_ptr()] = slices.get(storage.data_ptr(), storage.nbytes())
                 return x
 
             # Keep the loss alive until counting is done, so that no storage address is reused.
@@ -84,6 +87,10 @@ class ChunkSizer:
         size = sum(x.numel() * x.element_size() for x in params.values())
         # Three copies: the gradients, their packed buffer and the encoder's output.
         return self.chunk or max(1, VMAP_BYTES // (kept + 3 * size))
+
+
+def _is_dense(x: object) -> bool:
+    return isinstance(x, Tensor) and x.layout == torch.strided
 
 
 class GradientChunk(NamedTuple):

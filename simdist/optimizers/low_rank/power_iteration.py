@@ -37,6 +37,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import replace
+from functools import partial
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
@@ -46,6 +47,7 @@ from torch.nn.functional import pad
 
 from simdist.errors import InputError
 from simdist.linalg.costs import Cost, matmul_cost
+from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
@@ -222,7 +224,8 @@ class LowRankOptimizer(SpectralOptimizer):
         step = torch.zeros((), dtype=torch.float64)
         dtype = torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
         basis = worker.mesh.shards.share(whole, dim=-2)
-        return LowRankState(torch.zeros_like(x, dtype=dtype), basis.to(dtype), step)
+        buffer = skip_padding(partial(torch.zeros_like, dtype=dtype), len(stack.names), [x])
+        return LowRankState(buffer, basis.to(dtype), step)
 
     def orient(self, stack: Stack) -> Stack:
         return stack.transposed() if self._needs_transpose(stack) else stack
@@ -252,13 +255,8 @@ class LowRankOptimizer(SpectralOptimizer):
         low-rank approximation, with the coefficients from :meth:`plan`. ``state`` is the state from before the step.
         Overrides may communicate.
         """
-        plan = self.plan()
-        cleared = plan.clear * seen.captured
-        if plan.keep == 1:
-            return state._replace(buffer=seen.gathered - cleared)
-        # Subtract in place to save memory: if replicas exchange factors, each has its own full-size copy.
-        kept = plan.keep * seen.gathered
-        return state._replace(buffer=torch.sub(kept, cleared, out=kept))
+        terms = seen.gathered, seen.captured
+        return state._replace(buffer=skip_padding(self.plan().compute_residual, len(stack.names), terms))
 
     async def adapt(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         """Return the state for the next step. The default returns ``state``, which has the new residual and basis.
@@ -299,10 +297,10 @@ class LowRankOptimizer(SpectralOptimizer):
         stored_dtypes = state.buffer.dtype, state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
         # Step 1: M = G + R.
-        accumulated = grad + state.buffer
+        filled = len(stack.names)
+        accumulated = skip_padding(torch.add, filled, [grad, state.buffer])
         kept_grad = grad if self.keeps_gradient or worker.measures else None
-        # Use two reductions, because ``grad != 0`` would allocate a mask as large as the gradient.
-        nonzero = (grad.amax(dim=(-2, -1)) > 0) | (grad.amin(dim=(-2, -1)) < 0)
+        nonzero = skip_padding(mark_nonzero_matrices, filled, [grad])[..., 0, 0]
         del grad
         # Steps 2 to 5: the power iteration, with all of its collectives.
         u, w, factor = await self._factors(stack, accumulated, state, worker)
@@ -311,11 +309,13 @@ class LowRankOptimizer(SpectralOptimizer):
         matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
         await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
-        captured = (w if self.cleared == "average" else accumulated @ u) @ u.mT
+        captured = skip_padding(torch.matmul, filled, [w if self.cleared == "average" else accumulated @ u], u.mT)
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
-        new = self.decayed(stack, x, lr) - size * (factor.update @ u.mT)
+        new = skip_padding(
+            lambda x, v, u, size: self.decayed(stack, x, lr) - size * (v @ u.mT), filled, [x, factor.update], u, size
+        )
         extra_metrics = self.noted(stack, state)
         # Step 7: R <- keep M - clear W U^T.
         state = await self.feed_back(stack, worker, seen, state)
@@ -358,7 +358,7 @@ class LowRankOptimizer(SpectralOptimizer):
         u = await self._left_factor(stack, accumulated, state, compressed, worker)
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
-        w = accumulated @ u
+        w = skip_padding(torch.matmul, len(stack.names), [accumulated], u)
         if compressed:
             w = await worker.mesh.replicas.mean(w, part="W")
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
@@ -370,16 +370,16 @@ class LowRankOptimizer(SpectralOptimizer):
         replicas, shards = worker.mesh.replicas, worker.mesh.shards
         owners = shards if shards.size > 1 else replicas
         # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
-        operands = m, state.basis
+        term = partial(_partial_p, len(stack.names))
         if shards.size > 1:
             # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
-            p = await shards.reduce_scatter(worker.ops.lazily(_partial_p, *operands), dim=-3, part="P")
+            p = await shards.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, part="P")
             if compressed:
                 p = await replicas.mean(p, part="P")
         elif compressed:
-            p = await replicas.reduce_scatter(worker.ops.lazily(_partial_p, *operands), dim=-3, mean=True, part="P")
+            p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
         else:
-            p = replicas.share(_partial_p(*operands), dim=-3)
+            p = replicas.share(term(m, state.basis), dim=-3)
         # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
         step, method, warmup = int(state.step), self.left_factor, self.cqr_warmup
         cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
@@ -388,6 +388,6 @@ class LowRankOptimizer(SpectralOptimizer):
         return u
 
 
-def _partial_p(m: Tensor, basis: Tensor) -> Tensor:
+def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
     """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
-    return m.mT @ basis
+    return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

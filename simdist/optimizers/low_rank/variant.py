@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import torch
+from torch import Tensor
+
 from simdist.optimizers.low_rank.right_factor import (
     RightFactorSettings,
 )
@@ -18,3 +21,12 @@ class LowRankVariant(NamedTuple):
     right: RightFactorSettings
     keep: float
     clear: float
+
+    def compute_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
+        """Return ``keep * gathered - clear * captured``."""
+        cleared = self.clear * captured
+        if self.keep == 1:
+            return gathered - cleared
+        # Subtract in place to save memory: if replicas exchange factors, each has its own full-size copy.
+        kept = self.keep * gathered
+        return torch.sub(kept, cleared, out=kept)

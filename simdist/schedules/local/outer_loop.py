@@ -78,6 +78,9 @@ class OuterLoopProgram(LocalProgram):
         """Return whether the replicas synchronize after ``step``."""
         return step % self.every == 0
 
+    def ends_with_update(self, step: int) -> bool:
+        return not self.ends_round(step)
+
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
         if not self.ends_round(step):
             return state

@@ -17,6 +17,10 @@ from simdist.errors import RunError
 from simdist.workloads.module_adapter.layout import ParamLayout
 from simdist.workloads.module_adapter.norm_layers import allow_mixed_precision
 
+#: Libraries whose modules keep no views of their parameters.
+_LIBRARIES = ("torch.nn.", "transformers.", "peft.")
+#: Smaller parameters are copied.
+MIN_SHARED_ELEMENTS = 2**18
 #: Element size in bytes -> integer dtype of that size.
 _INT_DTYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -32,6 +36,8 @@ class ModuleStateLoader:
         self._module, self.layout = module, held
         self._versions: dict[str, int] = {}
         self._mixed_precision = False
+        # Sharing replaces a parameter's storage, which would detach any view of it that users' code has kept.
+        self._may_share = all(type(layer).__module__.startswith(_LIBRARIES) for layer in module.modules())
         #: Number of calls of :meth:`load`, each of which invalidates the autograd graphs of earlier passes.
         self.load_count = 0
 
@@ -45,7 +51,11 @@ class ModuleStateLoader:
             for name, value in self.layout.to_module_params(_with_overrides(params, buffers)).items():
                 param = self.layout.module_params[name]
                 self._cast(param, value.dtype)
-                param.copy_(value)
+                if self._may_share and _can_share(param, value):
+                    # Copy-on-write: a module that modifies the parameter gets its own copy first.
+                    param.data = torch._lazy_clone(value)
+                else:
+                    param.copy_(value)
                 param.grad = None
                 self._versions[name] = param._version
             for name in buffers.keys() - params.keys():
@@ -127,6 +137,22 @@ class ModuleStateLoader:
         return not bitwise_equal(now, value)
 
 
+def _can_share(param: Tensor, value: Tensor) -> bool:
+    """Return whether ``value`` is large, and has a storage of its own in the layout and alignment of ``param``."""
+    if not (param.is_cpu and value.is_cpu and value.layout == torch.strided and value.numel() >= MIN_SHARED_ELEMENTS):
+        return False
+    storage = value.untyped_storage()
+    owns_storage = storage.resizable() and not value.storage_offset() and storage.nbytes() < 2 * value.nbytes
+    return owns_storage and (value.shape, value.stride()) == (param.shape, param.stride())
+
+
+def _is_same_memory(one: Tensor, other: Tensor) -> bool:
+    # Unlike data_ptr(), this does not end copy-on-write sharing.
+    address = getattr(torch._C, "_data_address", id)
+    large = one.is_cpu and other.is_cpu and one.numel() >= MIN_SHARED_ELEMENTS
+    return large and len({(address(x), x.storage_offset(), x.stride()) for x in (one, other)}) == 1
+
+
 def _with_overrides(params: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     overridden = buffers.keys() & params.keys()
     return {**params, **{name: buffers[name] for name in overridden}} if overridden else params
@@ -152,7 +178,7 @@ def bitwise_equal(one: Tensor, other: Tensor) -> bool:
     if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
         return False
     if one.layout == torch.strided:
-        return torch.equal(_bits(one), _bits(other))
+        return _is_same_memory(one, other) or torch.equal(_bits(one), _bits(other))
     if one.layout == torch.sparse_coo:
         one, other = one.detach().coalesce(), other.detach().coalesce()
         return torch.equal(one.indices(), other.indices()) and torch.equal(_bits(one.values()), _bits(other.values()))
