@@ -28,6 +28,7 @@ class EngineTimes:
         self.seconds = 0.0
         self.by_step: list[float] = []
         self.entered: float | None = None
+        self.first_step: float | None = None
 
     def watch(self) -> None:
         """Time every engine that is entered from now on."""
@@ -68,6 +69,7 @@ class EngineTimes:
                 if outcome is None:
                     return
                 self.by_step.append(took)
+                self.first_step = self.first_step or since_start()
                 yield outcome
 
         return timed
@@ -94,6 +96,7 @@ def main() -> None:
     seconds = [after - earlier for earlier, after in pairwise(walls[:: given.every])]
     report(
         start_seconds=before + took - walls[-1],
+        first_step_seconds=times.first_step,
         step_seconds=seconds[:-1],
         engine_step_seconds=times.by_step[:-1],
         losses=[float(loss) for loss in steps["train_loss"]][:-1],
