@@ -18,7 +18,7 @@ def calibrate(
     out: str | os.PathLike[str] | None = None,
     operation: str | None = None,
 ) -> Calibration:
-    """Fit network settings to the output of iperf3, ping and nccl-tests.
+    """Fit network settings to the output of iperf3, iperf 2, ping and nccl-tests.
 
     ``simdist.plan("llama3-8b", simdist.calibrate("all_reduce.log").settings)``
 

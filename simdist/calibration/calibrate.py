@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from simdist.calibration.iperf2_reader import is_iperf2_output, parse_iperf2
 from simdist.calibration.link_fit import fit_link
 from simdist.calibration.nccl_fit import fit_cluster
 from simdist.calibration.nccl_reader import NcclTable, is_nccl_tests_output, parse_nccl_tests
@@ -20,7 +21,7 @@ from simdist.files.text_reader import read_text
 from simdist.units import UNICODE_SPACES
 
 _LOG_LIMIT = SizeLimit(128 * 10**6, "remove NCCL's debug lines, or record a shorter test")
-_EXPECTED = "the output of iperf3, ping or nccl-tests"
+_EXPECTED = "the output of iperf3, iperf 2, ping or nccl-tests"
 
 
 def calibrate_files(
@@ -40,15 +41,25 @@ def calibrate_files(
     tables: list[NcclTable] = []
     notes: list[str] = []
     for file in files:
-        text = read_text(file, "the file", "text file", _LOG_LIMIT)
-        text = re.sub(f"[{UNICODE_SPACES}]", " ", text)  # as in output pasted from a web page or chat
-        is_iperf3, is_ping, is_nccl = is_iperf3_output(text), is_ping_output(text), is_nccl_tests_output(text)
-        if not (is_iperf3 or is_ping or is_nccl):
+        # Windows writes in the console's code page, in which numbers and punctuation are ASCII.
+        text = read_text(file, "the file", "text file", _LOG_LIMIT, errors="replace")
+        text = re.sub(f"[\t{UNICODE_SPACES}]", " ", text)  # as in output pasted from a web page or chat
+        text = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", text)  # terminal colors
+        # A line such as "connect: ..." identifies a tool only in a file without the results of another.
+        for alone in (False, True):
+            is_iperf3, is_iperf2, is_ping, is_nccl = (
+                detect(text, alone=alone)
+                for detect in (is_iperf3_output, is_iperf2_output, is_ping_output, is_nccl_tests_output)
+            )
+            if is_iperf3 or is_iperf2 or is_ping or is_nccl:
+                break
+        else:
             raise InputError(f"{file}: got {_describe_unknown(text)}; expected {_EXPECTED}")
-        if is_iperf3:
-            output = parse_iperf3(text, str(file))
-            transfers += output.transfers
-            notes += output.notes
+        for is_present, parse in ((is_iperf3, parse_iperf3), (is_iperf2, parse_iperf2)):
+            if is_present:
+                measured, skipped = parse(text, str(file))
+                transfers += measured
+                notes += skipped
         if is_ping:
             pings += parse_ping(text, str(file))
         if is_nccl:
@@ -61,7 +72,8 @@ def calibrate_files(
         raise InputError(f"got nothing to fit ({notes[0]}); expected a run of one of these collectives")
     parts = _fit(transfers, pings, tables, known)
     comparisons = tuple(one for part in parts for one in part.comparisons)
-    result = Calibration(parts[-1].settings, comparisons, (*notes, *(note for part in parts for note in part.notes)))
+    notes += [note for part in parts for note in part.notes]
+    result = Calibration(parts[-1].settings, comparisons, tuple(dict.fromkeys(notes)))
     if out is not None:
         result.write(out)
     return result
@@ -90,6 +102,4 @@ def _fit(
 def _describe_unknown(text: str) -> str:
     if not text.strip():
         return "an empty file"
-    if "Client connecting to " in text or "TCP window size:" in text:
-        return "the output of iperf 2"
     return f"an unknown format that starts with {text.strip().splitlines()[0][:60]!r}"

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from simdist.calibration.concurrency import merge_concurrent
 from simdist.calibration.ping_reader import Ping
 from simdist.calibration.result import Calibration, Comparison, build_topology, round_significant
 from simdist.errors import InputError
@@ -32,6 +33,11 @@ class _Test(NamedTuple):
     protocol: str
     streams: int
     rate: float
+
+    @property
+    def stream_rate(self) -> float:
+        """The rate of one connection in bit/s."""
+        return self.rate / self.streams
 
     def __str__(self) -> str:
         streams = f", {self.streams} streams" if self.streams > 1 else ""
@@ -62,17 +68,11 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
                 "rail-optimised, a path has two links: calibrate with --set network.topology=NAME"
             )
     if tests:
-        fastest: dict[tuple[str, str], _Test] = {}
-        for test in sorted(tests, key=lambda test: test.rate):
-            fastest[test.source, test.target] = test
-        slowest = min(fastest.values(), key=lambda test: test.rate)
-        if slowest.rate < _DIFFERENT * max(test.rate for test in fastest.values()):
-            notes.append(f"rates differ; collectives wait for the slowest direction, which is used ({slowest})")
+        slowest, related = _find_slowest(tests, max(round_trips.values(), default=0.0), notes)
         rate = slowest.rate / _build_network(known)[1]
         settings = {"network.bandwidth": format_rate(round_significant(rate)), **settings}
         if round_trips and "network.window" not in known:
-            same_way = [test for test in tests if test[:3] == slowest[:3]]
-            settings |= _fit_window(same_way, settings, notes)
+            settings |= _fit_window(related, settings, notes)
     if not (tests and round_trips):
         missing = "latency is not set; add ping's output" if tests else "bandwidth is not set; add iperf3's output"
         if f"network.{missing.split()[0]}" not in known:
@@ -85,8 +85,53 @@ def fit_link(transfers: Sequence[Transfer], pings: Sequence[Ping], known: Mappin
     return Calibration(settings, tuple(comparisons), tuple(notes))
 
 
+def _find_slowest(tests: Sequence[_Test], round_trip: float, notes: list[str]) -> tuple[_Test, list[_Test]]:
+    """Return the fastest test of the slowest direction, and the tests that show its limit per connection."""
+    directions: dict[tuple[str, str], list[_Test]] = {}
+    for test in sorted(tests, key=lambda test: test.rate):
+        directions.setdefault((test.source, test.target), []).append(test)
+    fastest = []
+    for (source, target), own in directions.items():
+        back, widest = directions.get((target, source), own), max(own, key=lambda test: test.streams)
+        if back[-1].streams > widest.streams and back[-1].rate > own[-1].rate:
+            advice = f"repeat the test with {back[-1].streams} streams in this direction (-R)"
+            if _is_connection_limited(widest, back, round_trip):
+                notes.append(
+                    f"{widest}: a connection is limited in both directions, so the link is assumed to be symmetric. To "
+                    f"check, {advice}"
+                )
+                continue
+            if own[-1].rate < _DIFFERENT * back[-1].rate:
+                notes.append(f"{widest}: this direction counts as slower. To rule out a small TCP window, {advice}")
+        fastest.append(own[-1])
+    slowest = min(fastest, key=lambda test: test.rate)
+    if slowest.rate < _DIFFERENT * max(test.rate for test in fastest):
+        notes.append(f"rates differ; collectives wait for the slowest direction, which is used ({slowest})")
+    own, back = directions[slowest.source, slowest.target], directions.get((slowest.target, slowest.source), [])
+    if all(test.streams > 1 for test in own):
+        own = own + [test for test in back if test.streams == 1 and test.rate < slowest.rate]
+    fewest, most = min(own, key=lambda test: test.streams), max(test.streams for test in own)
+    if fewest.streams < slowest.streams == most and slowest.stream_rate > 0.95 * fewest.stream_rate:
+        notes.append(f"{slowest}: the rate grew in proportion to the streams, so more of them may show a faster link")
+    return slowest, own
+
+
+def _is_connection_limited(test: _Test, back: Sequence[_Test], round_trip: float) -> bool:
+    """Return whether the limit per connection in the opposite direction explains a test's rate.
+
+    Args:
+        back: the opposite direction's tests by increasing rate. The last has more streams than ``test``.
+    """
+    if peers := [one for one in back if one.streams <= test.streams]:
+        # The directions must differ by less than what more streams gained.
+        return test.stream_rate / peers[-1].stream_rate >= max(_DIFFERENT, peers[-1].rate / back[-1].rate)
+    # Equal rates per stream could be chance, unless they amount to a usual window.
+    low, high = sorted((test.stream_rate, back[-1].stream_rate))
+    return low >= _DIFFERENT * high and low / 8 * round_trip >= _MIN_WINDOW
+
+
 def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_Test]:
-    """Merge repeated tests, preferring TCP to UDP and the receiver's rate to the sender's."""
+    """Merge concurrent and then repeated tests, preferring TCP to UDP and the receiver's rate to the sender's."""
     usable = [one for one in transfers if one.protocol != "UDP"]
     if transfers and not usable:
         low, high = _DEFAULT_UDP_RATES
@@ -101,7 +146,7 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
     elif len(usable) < len(transfers):
         notes.append("UDP tests are not used, because there is a TCP test")
     groups: dict[tuple[str, str, str, int], list[Transfer]] = {}
-    for one in usable:
+    for one in merge_concurrent(usable, notes):
         groups.setdefault((one.source, one.target, one.protocol, one.streams), []).append(one)
     tests = []
     for key, group in groups.items():
@@ -115,9 +160,12 @@ def _group_transfers(transfers: Sequence[Transfer], notes: list[str]) -> list[_T
 def _group_pings(pings: Sequence[Ping], notes: list[str]) -> dict[str, float]:
     """Return the median round trip in seconds to each target."""
     round_trips = {}
-    for target in dict.fromkeys(ping.target for ping in pings):
-        own = [ping for ping in pings if ping.target == target]
-        round_trips[target] = statistics.median(ping.round_trip for ping in own)
+    targets: dict[str, list[Ping]] = {}
+    for ping in pings:
+        targets.setdefault(ping.target, []).append(ping)
+    for target, own in targets.items():
+        if answered := [ping.round_trip for ping in own if ping.received]:
+            round_trips[target] = statistics.median(answered)
         sent, received = sum(ping.sent for ping in own), sum(ping.received for ping in own)
         if received < sent:
             notes.append(f"{sent - received} of {sent} pings to {target} were lost; simdist does not model packet loss")
@@ -134,13 +182,13 @@ def _fit_window(tests: Sequence[_Test], settings: Mapping[str, Any], notes: list
         return {}
     default_rate, round_trip = 8 / route.window.pace, 2 * route.word
     # UDP has no window, and is only used if there is no TCP test.
-    per_stream = 0.0 if best.protocol == "UDP" else max(test.rate / test.streams for test in tests)
+    per_stream = 0.0 if best.protocol == "UDP" else max(test.stream_rate for test in tests)
     window = math.ceil(per_stream / 8 * round_trip)
     single = [test.rate for test in tests if test.streams == 1 and test.protocol != "UDP"]
     if single and len(tests) == 1 and window >= _MIN_WINDOW:
         notes.append(
             f"one connection kept {format_size(round_significant(window))} in flight, so TCP's window may have limited "
-            "it; add a test with iperf3 -P 8 to see whether the link is faster"
+            f"it; add a test from {best.source} to {best.target} with -P 8 to see whether the link is faster"
         )
     limited = bool(single) and single[0] < _DIFFERENT * best.rate
     if per_stream > default_rate or (limited and window >= _MIN_WINDOW):

@@ -18,7 +18,7 @@ def strip_code_fence(text: str) -> str:
     return opening[1] + text[opening.end() :].rstrip().removesuffix("```") if opening else text
 
 
-def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT) -> str:
+def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT, *, errors: str = "strict") -> str:
     """Read a text file, removing any byte order mark and converting line endings to ``\\n``.
 
     Windows programs often write UTF-8 with a byte order mark, and Excel's "Unicode text" is UTF-16 with one. Files
@@ -29,6 +29,7 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT) -
         what: the setting that specifies the file, for messages.
         kind: the expected file type for messages, such as ``CSV file``.
         limit: the maximum accepted size.
+        errors: as in ``bytes.decode``. ``replace`` suits files of which only the ASCII characters matter.
 
     Raises:
         InputError: if the file is missing, unreadable, too large, compressed, binary or in another encoding.
@@ -56,7 +57,7 @@ def read_text(path: Path, what: str, kind: str, limit: SizeLimit = YAML_LIMIT) -
         raise InputError(f"{got}: it is not a {kind} ({problem}); expected UTF-8 text")
     encoding, start = ("utf-8", 0) if mark is None else mark
     try:
-        text = data[start:].decode(encoding)
+        text = data[start:].decode(encoding, errors)
     except UnicodeDecodeError as error:
         line = data[: start + error.start].decode(encoding, "ignore").count("\n") + 1
         byte = data[start + error.start]

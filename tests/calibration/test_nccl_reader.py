@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 from simdist.calibration.nccl_reader import parse_nccl_tests
 from simdist.errors import InputError
+from tests.calibration.test_evidence import interleave, prefix
 
 DATA = Path(__file__).parent / "data"
 FOUR = (DATA / "nccl_1x4.txt").read_text(encoding="utf-8")
@@ -38,6 +40,12 @@ LAYOUTS: dict[str, Callable[[str], str]] = {
     "timestamps": lambda text: re.sub(r"(?m)^", "2026-01-29T18:02:19.123Z ", text),
     "log between rows": lambda text: text.replace("\n", f"\n{INFO}"),
     "log inside rows": lambda text: text.replace("      -1", f"      -1{INFO}{INFO}"),
+    "numeric host": lambda text: text.replace("      -1", f"      -1{INFO}").replace("cnode3-002", "3f2a"),
+    "log inside numbers": lambda text: text.replace(" 335", f" 335{INFO}").replace("cnode3-002", "007"),
+    "host like a column": lambda text: text.replace("cnode3-002", "cputime device"),
+    "other log inside rows": lambda text: text.replace("      -1", "      -1[17.5] UCX WARN max 4 lanes\n"),
+    "other log between rows": lambda text: text.replace("\n", "\nCuda failure ignored for 1024 256 float values\n"),
+    "per iteration": lambda text: re.sub(r"(?m)(\d {7}0|N/A)(?= |$)", r"\1  170.10  175.20  175.20  0.52", text),
     "no root or group": lambda text: text.replace("      -1", "").replace(" Group  0", ""),
     "no redop": lambda text: text.replace("      -1", "").replace("    none", ""),
     "error column": lambda text: re.sub(r"(?m)(?<=\d)       0(?= |$)", "  2e-07", text),
@@ -58,6 +66,49 @@ def test_the_first_layout_has_milliseconds() -> None:
 """
     ((table,), _) = parse_nccl_tests(text, "log")
     assert (table.operation, table.seconds) == ("all_reduce", {134217728: pytest.approx(3.355e-3)})
+
+
+@pytest.mark.parametrize(
+    ("hosts", "devices", "buses", "expected"),
+    [
+        ("aaaa", "0101", "1212", (2, 2)),
+        ("aaaa", "0011", "1234", (2, 2)),
+        ("aaaa", "0000", "1212", (2, 2)),
+        ("aaab", "0000", "1111", (4, 1)),
+        ("aaaa", "0000", "1234", (1, 4)),
+        ("aaaa", "0123", "0000", (1, 4)),
+        ("aabb", "0000", "0000", (2, 2)),
+    ],
+)
+def test_a_repeated_gpu_is_in_another_server(hosts: str, devices: str, buses: str, expected: tuple[int, int]) -> None:
+    ranks = "".join(f"#  Rank {at} on {hosts[at]} device {devices[at]} [0x0{buses[at]}] A100\n" for at in range(4))
+    ((table,), _) = parse_nccl_tests(re.sub(r"(#  Rank.*\n)+", ranks, PAIR), "log")
+    assert (table.servers, table.gpus) == expected
+
+
+def test_labeled_runs_may_interleave() -> None:
+    text = interleave(prefix("n1: ", ALL_GATHER), prefix("n2: ", ALL_GATHER))
+    assert parse_nccl_tests(text, "log")[0] == 2 * parse_nccl_tests(ALL_GATHER, "log")[0]
+
+
+def test_cpu_times_are_replaced_by_those_of_the_bandwidth() -> None:
+    ((table,), _) = parse_nccl_tests(PAIR.replace("     time", "  cputime").replace("1581.10", "9.10"), "log")
+    assert table.seconds == pytest.approx(parse_nccl_tests(PAIR, "log")[0][0].seconds, rel=1e-3)
+
+
+@pytest.mark.parametrize("time", [{"time": 100.0}, {"cpu_time": 3.0}])
+def test_a_json_report_lists_one_gpu_per_process(time: dict[str, float]) -> None:
+    device = {"hostname": "gpu", "device": 0, "device_hex": "0000:17:00", "device_info": "A100"}
+    measured = {**time, "alg_bw": 40.0, "bus_bw": 35.0, "nwrong": None}
+    report = {
+        "args": ["/opt/all_reduce/alltoall_perf"],
+        "config": {"nthreads": 1, "ngpus": 4, "devices": [{"rank": rank, **device} for rank in (0, 4)]},
+        "results": [{"size": 4000000, "count": 125000, "type": "float", "root": " -1", "out_of_place": measured}],
+    }
+    ((table,), _) = parse_nccl_tests(json.dumps(report), "log")
+    assert (str(table), table.seconds) == ("all_to_all on 2 x 4 GPUs", {4000000: pytest.approx(1e-4)})
+    with pytest.raises(InputError, match="cut off"):
+        parse_nccl_tests(json.dumps(report)[:-30], "log")
 
 
 def test_unchecked_gathers_need_a_name() -> None:
@@ -92,7 +143,7 @@ def test_a_failed_run_beside_a_finished_one_is_noted() -> None:
         (re.sub(r"#  Rank  1.*\n", "", PAIR), "one GPU"),
         (FOUR.replace("cnode3-002 device  3", "other device  3"), r"\[1, 3\] GPUs"),
         (PAIR.replace("1581.10   42.44", "158.10   42.44").replace("1587.93", "158.93"), "67108864 bytes"),
-        (PAIR.replace("     time", "  cputime"), "cputime"),
+        (interleave(PAIR, PAIR), "MPI=1"),
     ],
     ids=lambda value: value if len(value) < 50 else "",
 )

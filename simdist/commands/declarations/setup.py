@@ -67,7 +67,9 @@ def check(
 @app.command(epilog=example("simdist calibrate iperf3.txt ping.txt --out network.yaml"))
 @handle_output
 def calibrate(
-    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Output of iperf3, ping or nccl-tests.")],
+    files: Annotated[
+        list[Path], typer.Argument(metavar="FILE...", help="Output of iperf3, iperf 2, ping or nccl-tests.")
+    ],
     out: Annotated[
         Path | None, typer.Option("--out", metavar="FILE", parser=local_folder, help="Save the settings for --network.")
     ] = None,

@@ -1,0 +1,84 @@
+"""Detection of iperf processes that ran at the same time, whose rates add up."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import zip_longest
+
+from simdist.calibration.result import round_significant
+from simdist.files.iperf3_reader import Interval, Transfer, average_rate
+from simdist.units import format_rate
+
+#: Seconds by which two start times, which are rounded down, can misstate their distance.
+_CLOCK_ERROR = 0.99
+
+
+def merge_concurrent(transfers: Sequence[Transfer], notes: list[str]) -> list[Transfer]:
+    """Replace the transfers that shared a direction at the same time by one transfer with all their streams."""
+    directions: dict[tuple[str, ...], list[Transfer]] = {}
+    for one in transfers:  # Only one host's clock is compared with itself.
+        directions.setdefault((one.source, one.target, one.protocol, one.process.host), []).append(one)
+    merged = []
+    for (source, target, *_), group in directions.items():
+        batches = [(batch, "their times overlap") for batch in _find_overlaps(group)]
+        untimed = [one for one in group if one.process.start is None]
+        titled = [one for one in untimed if one.process.label]
+        alike = len({one.streams for one in titled}) == 1
+        if alike and len({one.process.label for one in titled}) >= len(_group_ports(titled)) > 1:
+            batches.append((titled, "each has its own label and port"))
+            untimed = [one for one in untimed if not one.process.label]
+        merged += untimed
+        if len(ports := _group_ports(untimed)) > 1:
+            total = format_rate(round_significant(sum(statistics.median(one.rate for one in own) for own in ports)))
+            notes.append(
+                f"{source} to {target}: tests on {len(ports)} ports have no start times and count as repeats. If they "
+                f"ran at the same time, the link carried their sum, {total}: record them with --json (iperf 2: -y C)"
+            )
+        for batch, reason in batches:
+            for row in zip_longest(*_group_ports(batch)):
+                together = [one for one in row if one is not None]
+                merged.append(_add(together))
+                if len(together) > 1:
+                    notes.append(f"{source} to {target}: {len(together)} concurrent tests are summed, because {reason}")
+    return merged
+
+
+def _group_ports(transfers: Sequence[Transfer]) -> list[list[Transfer]]:
+    """Group distinct transfers by their port, on which only one runs at a time."""
+    ports: dict[int, list[Transfer]] = {}
+    for one in dict.fromkeys(transfers):
+        ports.setdefault(one.process.port, []).append(one)
+    return list(ports.values())
+
+
+def _find_overlaps(transfers: Sequence[Transfer]) -> Iterator[list[Transfer]]:
+    """Partition the transfers that have a start time into batches that certainly share a moment."""
+    batch: list[Transfer] = []
+    end = 0.0
+    timed = [(one.process.start, one) for one in transfers if one.process.start is not None]
+    for start, one in sorted(timed, key=lambda pair: pair[0]):
+        if batch and start + _CLOCK_ERROR > end:
+            yield batch
+            batch = []
+        end = min(end, start + one.process.seconds) if batch else start + one.process.seconds
+        batch.append(one)
+    yield batch
+
+
+def _add(transfers: Sequence[Transfer]) -> Transfer:
+    """Sum the rates while all transfers ran, because each may be faster before and after."""
+    if len(transfers) == 1:
+        return transfers[0]
+    starts = [one.process.start or 0.0 for one in transfers]
+    ends = [start + one.process.seconds for start, one in zip(starts, transfers, strict=True)]
+    first, last, span, rate = max(starts), min(ends), max(ends) - min(starts), 0.0
+    for start, one in zip(starts, transfers, strict=True):
+        clipped = [Interval(max(a, first - start), min(b, last - start), value) for a, b, value in one.intervals]
+        if len(clipped) > 1 and (shared := average_rate([part for part in clipped if part.end > part.start])):
+            rate += one.rate * shared / average_rate(one.intervals)
+        else:  # Spread its data over the whole batch, which gives a lower bound.
+            rate += one.rate * (one.process.seconds / span if span > one.process.seconds + 1.5 else 1)
+    streams, received = sum(one.streams for one in transfers), all(one.received for one in transfers)
+    return replace(transfers[0], streams=streams, rate=rate, received=received, intervals=())
