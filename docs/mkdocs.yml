@@ -53,6 +53,7 @@ nav:
       - docs/how_to/fine_tuning.md
       - docs/torch_optimizers.md
       - docs/schedules.md
+      - docs/combinations.md
       - docs/federated.md
       - docs/decentralized.md
       - docs/privacy.md

@@ -44,6 +44,12 @@ class Aggregation(Settings, ABC):
         """Which reductions issue the same operations, so that a plan can be extended to a whole run."""
         return StepPattern()
 
+    @property
+    def tracks_group_mean(self) -> bool:
+        """Whether the method keeps a running mean of its ranks' states, as EF21 does, which ties it to one group."""
+        layouts = self.describe_state(False).items()
+        return any(layout.startswith("mean") and name not in self.residuals for name, layout in layouts)
+
     def check(self, axis: str) -> None:
         """Raise InputError if the method does not support this mesh axis."""
         if axis not in self.axes:

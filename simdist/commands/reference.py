@@ -1,4 +1,4 @@
-"""Generator of docs/reference.md and ``catalogue.json`` from the settings classes, run by ``make reference``."""
+"""Generator of docs/reference.md, docs/combinations.md and ``catalogue.json``, run by ``make reference``."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from simdist.named_config import ComponentKind
 from simdist.registry import get_doc_summary
 from simdist.results.formats.markdown import format_markdown_table
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
+from simdist.scenario.combinations import EXCLUSIONS, FEATURES, list_unsupported
 from simdist.scenario.launch_settings import ScriptSettings
 from simdist.scenario.privacy import NOISE
 from simdist.scenario.schema_docs import SettingDoc, describe_settings
@@ -63,6 +64,24 @@ def render_reference() -> str:
     return "\n".join([HEAD, *common, *_kinds(), "## Codecs\n", *_codecs(), *_launch()])
 
 
+def render_combinations(page: str) -> str:
+    """Return ``page``, the source of docs/combinations.md, with its tables regenerated."""
+    titles = {
+        name: ", ".join(f"`{key}`" for key in feature.keys.split()) + (f" ({feature.kind})" if feature.kind else "")
+        for name, feature in FEATURES.items()
+    }
+    rejected: dict[tuple[str, str], list[str]] = {}
+    for name, cls in SCHEDULE.load_registry().items():
+        for feature, reason in list_unsupported(cls.model_construct()).items():
+            rejected.setdefault((titles[feature], reason if isinstance(reason, str) else reason[0]), []).append(name)
+    rows = [(title, f"`{'`, `'.join(sorted(names))}`", reason) for (title, reason), names in sorted(rejected.items())]
+    pairs = [(" with ".join(titles[name] for name in names), reason) for names, reason in EXCLUSIONS.items()]
+    return (
+        f"{page.partition('## Under any')[0]}## Under any schedule\n\n{_markdown(('Rejected', 'Because'), pairs)}\n\n"
+        f"## By schedule\n\n{_markdown(('Setting', 'Rejected by', 'Because the schedule'), rows)}\n"
+    )
+
+
 def _kinds() -> Iterator[str]:
     """Yield a chapter per component family: the shared keys, then the keys of each component."""
     for title, where, kind in COMPONENT_CHAPTERS:
@@ -109,4 +128,6 @@ def _markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 if __name__ == "__main__":
     Path(sys.argv[1]).write_text(render_reference(), encoding="utf-8")
+    combinations = Path(sys.argv[1]).with_name("combinations.md")
+    combinations.write_text(render_combinations(combinations.read_text(encoding="utf-8")), encoding="utf-8")
     CATALOG_FILE.write_text(render_catalog(), encoding="utf-8")

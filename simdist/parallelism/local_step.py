@@ -15,7 +15,6 @@ from typing import ClassVar, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError
 from simdist.parallelism.layout import Layout, Values
 from simdist.program import Worker
 from simdist.program.objective import Objective
@@ -105,15 +104,6 @@ async def apply_rules(
         earlier = partial(apply_rules, rules[:index], worker, layout, evaluate)
         grads = dict(await rule.apply(worker, layout, params, grads, earlier))
     return grads
-
-
-def reject_gradient_rule(rule: GradientRule | None, optimizer: str, schedule: str) -> None:
-    """Raise InputError if the job has a gradient ``rule``, which a schedule with its own would otherwise ignore."""
-    if rule is not None:
-        raise InputError(
-            f"optimizer.name: got SAM around {optimizer!r} with schedule {schedule!r}, which evaluates its own second "
-            f"gradient; expected {optimizer!r} alone"
-        )
 
 
 async def compute_norm(worker: Worker, layout: Layout, values: Values) -> Tensor:

@@ -31,6 +31,7 @@ from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.privacy import add_privacy, review_privacy
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
+from simdist.scenario.combinations import check_combinations
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
@@ -132,11 +133,6 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     Raises:
         InputError: if a setting is incompatible with the model or schedule.
     """
-    if scenario.checkpoint.every is not None and not scenario.schedule.resumable:
-        raise InputError(
-            f"checkpoint.every: got {scenario.checkpoint.every}, but schedule {scenario.schedule.name!r} cannot be "
-            "checkpointed; expected null, or a schedule that sets uniform and timeless instead of lockstep"
-        )
     batch = getattr(scenario.workload, "batch", None)
     job = Job(
         task=task,
@@ -168,6 +164,7 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         swa=scenario.evaluation.swa,
         micro_batch=batch if isinstance(batch, int) else task.samples_per_step,
     )
+    check_combinations(scenario, job)
     job = replace(job, batch_workers=scenario.schedule.count_batch_workers(job))
     if (stages := scenario.mesh.stages) > 1:
         in_flight = functools.partial(scenario.schedule.count_in_flight, stages=stages, micro_batches=job.accumulate)

@@ -40,11 +40,6 @@ def add_privacy(scenario: Scenario, job: Job, planned: bool) -> Job:
     workers = range(scenario.schedule.server_replicas * shards, job.mesh.workers)
     if settings is None or not workers:  # the schedule rejects a mesh of servers only
         return job
-    if buffers := job.task.buffers():
-        raise InputError(
-            f"privacy: got a model whose buffer {min(buffers)!r} changes during training, which neither clipping nor "
-            "noise covers; expected a model without such state: replace batch norm with GroupNorm or LayerNorm"
-        )
     replicas = len(workers) // shards
     group = scenario.schedule.averages("shards", job).mesh.workers
     streams = settings.noise.weigh_streams(NoisePeers(replicas, group, partial(_list_mixing, scenario, replicas)))

@@ -16,6 +16,7 @@ from simdist.aggregation.robust import RobustAggregator, describe_excess_attacke
 from simdist.codecs.config import get_cached_codec
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule, optimizers
+from simdist.scenario.combinations import check_combinations
 from simdist.scenario.overrides import override
 
 if TYPE_CHECKING:
@@ -123,9 +124,9 @@ def _check_error_feedback(scenario: Scenario, job: Job, axes: Iterable[str]) -> 
 def _accepts_compression(scenario: Scenario, job: Job, axis: str, method: Mapping[str, str]) -> bool:
     """Return whether the run would start with ``method`` as the compression on ``axis``."""
     try:
-        chosen = getattr(override(scenario, {f"compression.{axis}": method}).compression, axis)
-        job = replace(job, compressions=replace(job.compressions, **{axis: chosen}))
-        scenario.schedule.averages(axis, job)
+        scenario = override(scenario, {f"compression.{axis}": method})
+        job = replace(job, compressions=replace(job.compressions, **{axis: getattr(scenario.compression, axis)}))
+        check_combinations(scenario, job)
         scenario.schedule.build_program(job)
     except InputError:
         return False

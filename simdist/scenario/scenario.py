@@ -30,6 +30,7 @@ from simdist.named_config import ComponentKind, to_plain_data
 from simdist.optimizers.config import OPTIMIZER, OptimizerSetting
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
+from simdist.scenario.combinations import check_combinations
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.names import FolderName as FolderName
 from simdist.scenario.names import Label as Label
@@ -56,9 +57,8 @@ from simdist.scenario.timing_config import (
     check_overlap_source,
     check_timing_config,
 )
-from simdist.scenario.training_checks import check_lockstep, check_training
 from simdist.scenario.validation_errors import validate_settings
-from simdist.scenario.variable_length import find_unequal_payloads
+from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
@@ -161,13 +161,12 @@ class Scenario(Settings):
         workers, engine = self.workers, self.engine
         mesh = self.mesh.describe_size()
         engine.check_actor_count(workers, mesh)
-        self.compression.check_mesh(self.mesh, self.schedule.name, self.schedule.compresses)
+        check_combinations(self)
+        self.compression.check_mesh(self.mesh)
         if self.attack is not None:
             run_section_check("attack", self.attack.check_workers, self.mesh.shape.per_stage.workers)
-        check_training(self)
         check_timing_config(self, self.schedule.timeless)
         check_overlap_source(self.overlap, launched=False)
-        check_lockstep(self)
         return self
 
     @property
@@ -183,7 +182,7 @@ class Scenario(Settings):
     @property
     def lockstep_by_default(self) -> bool:
         """Whether the schedule, the optimizer and the codecs make all workers issue the same operations."""
-        if find_unequal_payloads(self) is not None:
+        if has_unequal_payloads(self):
             return False
         independent = self.schedule.differs and self.mesh.replicas > 1
         costs_differ = independent and self.optimizer.unwrap().adapts_costs

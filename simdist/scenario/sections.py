@@ -107,29 +107,11 @@ class CompressionSettings(Settings):
             value.check(str(info.field_name))
         return value
 
-    def check_mesh(self, mesh: MeshSettings, schedule: str, compresses: bool) -> None:
-        """Raise ValueError if a compression method is incompatible with the mesh or the schedule.
-
-        Args:
-            schedule: the schedule's name.
-            compresses: whether the schedule averages gradients over the mesh.
-        """
+    def check_mesh(self, mesh: MeshSettings, schedule: str = "", compresses: bool = True) -> None:
+        """Raise ValueError if a method does not suit the size of its axis. The other arguments are deprecated."""
         for axis, method in (("replicas", self.replicas), ("shards", self.shards)):
-            if method is None:
-                continue
-            if not compresses:
-                raise ValueError(
-                    f"compression.{axis}: got {method.name!r} with schedule {schedule!r}, which does not average "
-                    f"gradients over {axis}; expected schedule 'every_step', or a codec under wire instead "
-                    "(`simdist check` reports one that does not apply)"
-                )
-            if (members := mesh.shape.size(axis)) > 1:
+            if method is not None and (members := mesh.shape.size(axis)) > 1:
                 run_section_check(f"compression.{axis}", method.check_members, members)
-            if method.whole and mesh.gradient_sync == "by_unit":
-                raise ValueError(
-                    f"mesh.gradient_sync: got 'by_unit' with compression.{axis} {method.name!r}, which needs the "
-                    "gradients of the whole model at once; expected 'once' or null"
-                )
 
 
 def run_section_check(section: str, check: Callable[[int], None], number: int) -> None:

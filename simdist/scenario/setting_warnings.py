@@ -16,8 +16,10 @@ from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.scenario.clipping_warnings import review_clipping
+from simdist.scenario.combinations import read_setting
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
+from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.units import format_rate
@@ -43,7 +45,6 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
     """
     task = job.task
     updated = [param for unit in task.units for param in unit.params if param.moves]
-    _check_buffers(scenario, task)
     _check_groups(scenario, updated)
     return [
         *task.notes,
@@ -100,7 +101,12 @@ def _note_stages(scenario: Scenario, job: Job) -> Iterator[str]:
 def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
     """Warn about settings that differ from their defaults, but modify something that another setting turns off."""
     mesh, rates, compute = scenario.mesh, scenario.lr_schedule, scenario.compute
+    # param_dtype also overrides the compute dtype that a narrower wire.params implies.
+    plain = scenario.model_copy(update={"precision": PrecisionSettings()})
+    same_dtype = scenario.precision.param_dtype == scenario.dtype == plain.computes_in
     conditions = {
+        "accumulate_sync": (scenario.accumulate == 1, "accumulate is 1"),
+        "precision.param_dtype": (same_dtype, "it is already the run's dtype"),
         "mesh.sequence_parallel": (mesh.tensor == 1, "mesh.tensor is 1"),
         "mesh.reshard_after_forward": (mesh.shards == 1, "mesh.shards is 1"),
         "lr_schedule.final": (rates.shape in ("constant", "step"), f"lr_schedule.shape is {rates.shape}"),
@@ -117,20 +123,9 @@ def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
         ),
     }
     for key, (idle, reason) in conditions.items():
-        name, _, field = key.partition(".")
-        section = getattr(scenario, name)
-        if idle and (value := getattr(section, field)) != type(section).model_fields[field].default:
+        value, default = read_setting(scenario, key)
+        if idle and value != default:
             yield f"{key}: {str(value).lower()} has no effect because {reason}"
-
-
-def _check_buffers(scenario: Scenario, task: Task) -> None:
-    buffers = task.buffers()
-    if buffers and "buffers" not in scenario.schedule.trains:
-        raise InputError(
-            f"schedule.name: got {scenario.schedule.name!r} with a model whose buffer {min(buffers)!r} changes during "
-            "training (batch norm?); expected schedule 'every_step', or a model without such buffers (LayerNorm, "
-            "GroupNorm)"
-        )
 
 
 def _note_chunk(scenario: Scenario, task: Task) -> Iterator[str]:

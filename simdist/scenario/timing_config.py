@@ -185,11 +185,6 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
             raise ValueError(
                 f"compute.speeds: got worker {worker} for {mesh}; expected worker indices from 0 to {timed.workers - 1}"
             )
-    if timed.compute.profile is not None and not timeless:
-        raise ValueError(
-            f"compute.profile: got {timed.compute.profile!r} with a schedule that depends on message arrival order, "
-            "so its steps are not known in advance; expected compute.profile: null"
-        )
     if timed.compute.profile is not None and timed.mesh.stages > 1:
         raise ValueError(
             f"compute.profile: got {timed.compute.profile!r} with mesh.stages {timed.mesh.stages}, but a profile times "

@@ -21,20 +21,15 @@ def find_variable_length_codecs(scenario: Any) -> dict[str, VariableLengthCodec]
     return {key: codec for key, text in settings if isinstance(codec := get_cached_codec(text), VariableLengthCodec)}
 
 
-def find_unequal_payloads(scenario: Any) -> str | None:
-    """Return why variable-length codecs keep the workers from advancing in lockstep, or None if they do not.
+def has_unequal_payloads(scenario: Any) -> bool:
+    """Return whether variable-length codecs keep the workers from advancing in lockstep.
 
     The ranks of one process group pad their payloads to a common size, so a mesh with a single group is not affected.
     """
     mesh = scenario.mesh
     # Tensor parallelism is only planned, and a plan assumes equal sizes.
-    if mesh.tensor > 1 or not (scenario.engine.stacked or min(mesh.replicas, mesh.shards) > 1):
-        return None
-    key = next(iter(find_variable_length_codecs(scenario)), None)
-    if key is None:
-        return None
-    where = "stacked workers" if scenario.engine.stacked else "process groups"
-    return f"the payloads of {key} differ in size between {where}"
+    several = mesh.tensor == 1 and (scenario.engine.stacked or min(mesh.replicas, mesh.shards) > 1)
+    return bool(several and find_variable_length_codecs(scenario))
 
 
 def review_expected_ratios(scenario: Any) -> list[str]:

@@ -19,7 +19,7 @@ from simdist.parallelism.resharding.worker_states import reshard_worker_states
 from simdist.program import Worker
 from simdist.program.program import Report
 from simdist.schedules.base_program import ReplicaProgram
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.schedule import Conflicts, Periodic, Schedule, schedules
 from simdist.settings import PositiveFloat, PositiveInt
 
 #: Ratio of the largest batch to the first, unless ``max_batch`` is set.
@@ -34,7 +34,7 @@ class AdAdaGradState(NamedTuple):
 
 
 @schedules.register("adadagrad")
-class AdAdaGrad(Schedule):
+class AdAdaGrad(Periodic, Schedule):
     """AdAdaGrad: synchronous training that adds micro-batches whenever a test finds the gradient too noisy.
 
     With per-example gradients g_i and their mean g, the norm test asks for ``sum(Var(g_i)) / (eta^2 ||g||^2)`` examples
@@ -62,15 +62,8 @@ class AdAdaGrad(Schedule):
     max_batch: PositiveInt | None = None
 
     compresses: ClassVar[bool] = True
-    # The batch size would depend on gradients without noise.
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"privacy"}
-
-    @property
-    def cycle(self) -> int:
-        return self.every
-
-    def kind(self, step: int) -> bool:
-        return step % self.every == 0
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
+    conflicts: ClassVar[Conflicts] = {"privacy": "chooses the batch size from gradients without noise"}
 
     def count_max_micro_batches(self, job: Job) -> int:
         """Return the largest number of micro-batches per worker and step.

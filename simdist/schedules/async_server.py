@@ -9,18 +9,17 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError
 from simdist.optimizers.base import MeshShape
 from simdist.parallelism.job import Job
 from simdist.parallelism.pass_order import build_pass_order, compute_backward, compute_forward, sequential_segments
-from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
+from simdist.parallelism.replica import Replica, WorkerState
 from simdist.parallelism.replica_statistics import average_models
 from simdist.program import Worker, together
 from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState, count_bytes
-from simdist.schedules.parameter_server import SERVER, ServerProgram, UnshardedPasses
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.parameter_server import SERVER, ServerProgram, ServerSchedule, UnshardedPasses
+from simdist.schedules.schedule import Conflicts, schedules
 
 #: Sent in place of a parameter version to stop a worker.
 STOP_VERSION = -1
@@ -61,7 +60,7 @@ class TrainerState(NamedTuple):
 
 
 @schedules.register("async_server")
-class AsyncServer(Schedule):
+class AsyncServer(ServerSchedule):
     """Asynchronous parameter server: worker 0 applies the stale gradients that the other workers push.
 
     A step is one update on the server. The mesh must have one shard; every replica except the server is a training
@@ -74,43 +73,19 @@ class AsyncServer(Schedule):
 
     name: str = "async_server"
     staleness_weight: Literal["none", "inverse_sqrt"] = "none"
-    uniform: ClassVar[bool] = False
-    timeless: ClassVar[bool] = False
-    server_replicas: ClassVar[int] = 1
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync", "matrix_batches"}
+    conflicts: ClassVar[Conflicts] = {"omniscient": "never has its replicas at the same step"}
     train_loss_is: ClassVar[str] = (
         "loss of the batch that produced the last update, at the parameters that its worker had pulled"
     )
-
-    def averages(self, axis: str, job: Job) -> Job:
-        return replace(job, mesh=MeshShape(1, 1))
 
     def program(self, job: Job) -> AsyncServerProgram:
         return AsyncServerProgram(job, self.staleness_weight)
 
 
 class AsyncServerProgram(ServerProgram):
-    """The program of both the parameter server (worker 0) and the training workers.
-
-    Raises:
-        InputError: If the mesh is sharded or has no training worker, or a setting needs synchronous workers.
-    """
+    """The program of both the parameter server (worker 0) and the training workers."""
 
     def __init__(self, job: Job, staleness_weight: str) -> None:
-        if job.mesh.shards != 1 or job.mesh.replicas < 2:
-            raise InputError(
-                f"schedule async_server: got a mesh of {job.mesh.replicas} replicas x {job.mesh.shards} shards; "
-                f"expected 2 or more replicas x 1 shard: worker 0 is the server, the others train"
-            )
-        if job.sync_every:
-            raise InputError(
-                "accumulate_sync: got 'every' with schedule 'async_server', where each push is a step; expected 'last'"
-            )
-        if job.attack is not None and job.attack.omniscient:
-            raise InputError(
-                f"attack.name: got {job.attack.name!r}, which needs the honest gradients of the same step, with "
-                "schedule 'async_server', whose step has only one; expected an attack such as 'sign_flip' or 'noise'"
-            )
         job = replace(job, mesh=MeshShape(1, 1)).exempt_server(job.mesh.replicas - 1)
         super().__init__(job)
         self.staleness_weight, self.mutable = staleness_weight, tuple(job.task.buffers())

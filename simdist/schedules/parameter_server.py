@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -11,13 +12,31 @@ from torch import Tensor
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.pipeline.passes import PipelineStep
-from simdist.parallelism.replica import Replica, WorkerState
+from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.parallelism.worker_state import StepGradients
-from simdist.program import Worker
+from simdist.program import MeshShape, Worker
 from simdist.program.worker import Gradients
 from simdist.schedules.base_program import ReplicaProgram
+from simdist.schedules.schedule import Conflicts, Schedule
 
 SERVER = 0
+
+
+class ServerSchedule(Schedule):
+    """Base class for schedules whose worker 0 applies the other workers' gradients in the order of their arrival."""
+
+    uniform: ClassVar[bool] = False
+    timeless: ClassVar[bool] = False
+    server_replicas: ClassVar[int] = 1
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
+    conflicts: ClassVar[Conflicts] = {
+        "one_replica": "uses replica 0 as its server",
+        "accumulate_sync": "sends each gradient in one message",
+        **dict.fromkeys(("shards", "matrix_batches"), "updates the whole model on one worker"),
+    }
+
+    def averages(self, axis: str, job: Job) -> Job:
+        return replace(job, mesh=MeshShape(1, 1))
 
 
 @dataclass(frozen=True)

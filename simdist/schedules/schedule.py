@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Hashable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from simdist.compat.legacy_mixins import translate_lockstep
 from simdist.errors import InputError
@@ -17,6 +17,14 @@ if TYPE_CHECKING:
     from simdist.parallelism.resharding.tensors import Grid, NoteFn
     from simdist.program import MeshShape
     from simdist.program.program import Program
+
+#: Maps names in ``simdist.scenario.combinations.FEATURES`` to what a schedule does that rules them out, as a clause
+#: after "which". A pair adds the ``KEY=VALUE`` to advise, if it is not to give up the feature.
+Conflicts: TypeAlias = Mapping[str, str | tuple[str, str]]
+_NO_MEMBERSHIP = (
+    "got events with a schedule that needs all of its replicas throughout the run; expected "
+    "schedule.membership=null, or a schedule whose rounds any set of replicas can finish, such as diloco or modest"
+)
 
 
 class Schedule(Settings, ABC):
@@ -55,6 +63,8 @@ class Schedule(Settings, ABC):
     #: Optional training features that the schedule supports: scenario keys, and ``buffers`` for mutable model buffers.
     #: ``ema`` also stands for ``evaluation.swa``.
     trains: ClassVar[frozenset[str]] = frozenset()
+    #: Features that the schedule rejects. A subclass adds to those of its bases, and lifts one through ``trains``.
+    conflicts: ClassVar[Conflicts] = {}
 
     #: Whether the program can train one stage of a pipeline (``mesh.stages``). It must then train only through
     #: ``Replica.train``, once per step on every stage of a replica, and evaluate only through ``Replica``.
@@ -85,6 +95,11 @@ class Schedule(Settings, ABC):
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
         super().__pydantic_init_subclass__(**kwargs)
         translate_lockstep(cls)
+        if rejected := frozenset(cls.trains).intersection(vars(cls).get("conflicts", ())):
+            cls.trains = cls.trains - rejected
+        cls.former = {key: message for key, message in cls.former.items() if key != "membership"}
+        if "membership" not in cls.model_fields:
+            cls.former = {**cls.former, "membership": _NO_MEMBERSHIP}
         if cls.uniform and not cls.timeless:
             raise InputError(
                 f"{cls.__name__}: got timeless = False with uniform = True; expected uniform = False as well, because "
@@ -100,6 +115,10 @@ class Schedule(Settings, ABC):
     def sends_models(self) -> bool:
         """Whether replicas send each other parameters, so that ``wire.params`` applies even without shards."""
         return not self.compresses
+
+    def list_conflicts(self) -> Conflicts:
+        """Return the ``conflicts`` of the class and its bases. Override it to add those that depend on settings."""
+        return {name: x for base in reversed(type(self).__mro__) for name, x in vars(base).get("conflicts", {}).items()}
 
     def cycle_on(self, mesh: MeshShape) -> int:
         """Return the period of the communication pattern in steps on ``mesh``, including any rotation of peers."""
@@ -205,6 +224,20 @@ class Schedule(Settings, ABC):
     def build_program(self, job: Job) -> Program:
         """Return the program that runs: :meth:`program`, which a base class may wrap in a feature of its own."""
         return self.program(job)
+
+
+class Periodic:
+    """Mixin for a schedule whose steps are alike, except for the last of each ``every``."""
+
+    if TYPE_CHECKING:  # each schedule declares the field, with its own default
+        every: int
+
+    @property
+    def cycle(self) -> int:
+        return self.every
+
+    def kind(self, step: int) -> Hashable:
+        return step % self.every == 0
 
 
 schedules: Registry[type[Schedule]] = Registry("schedule")

@@ -82,16 +82,11 @@ def test_a_little_hides_as_published() -> None:
         ({"attack": {"name": "sign_flip", "workers": 4}}, "attack.workers: .*4 of 4.*fewer"),
         ({"attack": "a_little"}, "attack.z: .*null.*1 of 4"),
         ({"attack": "sign_flop"}, "mean 'sign_flip'"),
-        ({"attack": "noise", "schedule": "gradient_coding"}, "attack: .*'gradient_coding'"),
         (
             {"compression": {"replicas": {"name": "trimmed_mean", "faulty": 2}}},
             "compression.replicas.faulty: got 2 .*4 .*trimmed_mean.* 1;",
         ),
         ({"compression": {"shards": "krum"}}, "compression.shards: .*'krum'.*compression.replicas"),
-        (
-            {"compression": {"replicas": "krum"}, "mesh": {"replicas": 4, "gradient_sync": "by_unit"}},
-            "mesh.gradient_sync: .*'by_unit'.*'krum'.*'once'",
-        ),
     ],
     ids=str,
 )

@@ -83,10 +83,6 @@ def test_changing_the_method_resets_its_settings() -> None:
         ),
         (["compression.shards.name=ef21", "compression.shards.eta=0"], ["compression.shards.eta: got 0", "above 0"]),
         (["compression.replicas.name=majority_vote", "compression.replicas.beta=2"], ["beta: got 2", "from 0 to 1"]),
-        (
-            ["compression.replicas=powersgd", "schedule=async_server"],
-            ["compression.replicas: got 'powersgd'", "'async_server'", "'every_step'"],
-        ),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

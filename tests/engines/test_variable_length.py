@@ -258,7 +258,7 @@ def test_dry_run_requires_expected_ratio(changes, key):
 
 @pytest.mark.parametrize(("changes", "engine"), [(HSDP, "inline"), ({}, "stacked")])
 def test_lockstep_is_rejected_where_sizes_differ(changes, engine):
-    with pytest.raises(InputError, match=r"engine.lockstep.*wire.grads"):
+    with pytest.raises(InputError, match=r"engine.lockstep: got true"):
         configure(**changes, wire={"grads": "threshold"}, engine={"name": engine, "lockstep": True})
 
 

@@ -112,12 +112,6 @@ def test_errors_name_the_key_of_the_base(base, message):
         make_scenario({**SETTINGS, "base": base})
 
 
-@pytest.mark.parametrize("schedule", ["gradient_coding", "async_pipeline", "async_mesh", "sentinel", "fedspeed"])
-def test_schedules_without_a_second_gradient_reject_it(schedule):
-    with pytest.raises(InputError, match=rf"optimizer\.name: got ('sam'|SAM).*'{schedule}'"):
-        run_params(SETTINGS, {"replicas": 2}, schedule=schedule)
-
-
 def test_it_is_rejected_where_there_is_no_loss():
     with pytest.raises(InputError, match="'sam'"):
         run_params({"name": "sgd", "lr": 0.1}, HSDP, schedule={"name": "diloco", "every": 2, "outer": SETTINGS})

@@ -158,9 +158,6 @@ def test_overrides_enable_the_section_and_survive_saving():
         ({"workload": describe_module("make_batch_norm_model")}, r"privacy: .*'1\.num_batches_tracked'"),
         ({"workload": describe_module("make_stateless_batch_norm_model")}, "privacy: .*ValueError"),
         ({"workload": TEACHER, "privacy": {"sampling": "poisson"}}, r"privacy\.sampling: got 'poisson'"),
-        ({"mesh": {"stages": 2}}, r"privacy: .*mesh\.stages 2"),
-        ({"accumulate": 2, "accumulate_sync": "every"}, "accumulate_sync: got 'every'"),
-        ({"schedule": "adadagrad"}, "privacy: .*'adadagrad'"),
         ({"privacy": {"delta": 1}}, r"privacy\.delta"),
     ],
 )

@@ -249,7 +249,6 @@ def test_stacked_engines_reject_schedules_that_depend_on_timing(call: Call, scen
         call("check", scenario, irregular, "--engine=stacked"),
         "engine.name: got 'stacked'",
         "'irregular'",
-        "one at a time",
     )
     on_ray = ["--engine=ray", "--set=engine.block=stacked"]
     expect(call("check", scenario, irregular, *on_ray), "engine.block: got 'stacked'", "'irregular'")

@@ -67,45 +67,9 @@ def test_ineffective_settings_get_a_note(changes, pattern):
     assert sum(bool(re.search(pattern, line)) for line in notes(**changes)) == 1
 
 
-@pytest.mark.parametrize(
-    ("changes", "message"),
-    [
-        (
-            {"weight_decay_groups": {"head*": 0.1}},
-            r"weight_decay_groups: got 'head\*'.*matches no",
-        ),
-        (
-            {"accumulate_sync": "every"},
-            r"accumulate_sync: got 'every' .*one micro-batch",
-        ),
-        ({"precision": {"param_dtype": "float32"}}, r"param_dtype: got 'float32'.*no effect"),
-    ],
-)
-def test_ineffective_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
-    with pytest.raises(InputError, match=message):
-        notes(**changes)
-
-
-@pytest.mark.parametrize("key", ["accumulate", "activation_checkpointing", "clip_grad_norm", "evaluation", "precision"])
-def test_schedule_rejects_unsupported_training_settings(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    value: Any = {
-        "accumulate": 2,
-        "activation_checkpointing": "full",
-        "clip_grad_norm": 1.0,
-        "evaluation": {"ema": 0.9},
-        "precision": {"param_dtype": "bfloat16"},
-    }[key]
-    changes = {"schedule": {"name": "async_server"}, "mesh": {"replicas": 3}, key: value}
-    notes(**changes)
-    monkeypatch.setattr("simdist.schedules.AsyncServer.trains", frozenset())
-    with pytest.raises(InputError, match=rf"{key}.*: got .*schedule 'async_server'"):
-        notes(**changes)
-
-
-def test_a_schedule_without_buffer_support_rejects_batch_norm(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simdist.schedules.AsyncServer.trains", frozenset())
-    with pytest.raises(InputError, match=r"schedule.name: got 'async_server' .*buffer '1.num_batches_tracked'"):
-        notes(workload=module("make_batch_norm"), schedule={"name": "async_server"}, mesh={"replicas": 3})
+def test_unmatched_weight_decay_group_is_rejected() -> None:
+    with pytest.raises(InputError, match=r"weight_decay_groups: got 'head\*'"):
+        notes(weight_decay_groups={"head*": 0.1})
 
 
 def test_compression_without_tensors_gets_a_note() -> None:

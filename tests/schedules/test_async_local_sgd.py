@@ -179,9 +179,6 @@ def test_resume_is_exact_with_shards_speeds_and_a_grace_period(tmp_path):
     [
         ({"schedule": {"server": 3}}, "schedule.server: got 3"),
         ({"schedule": {"outer": {"momentum_share": 0.5}}}, "schedule.outer.momentum_share: got 0.5"),
-        ({"compression": {"replicas": "powersgd"}}, "compression.replicas: got 'powersgd'"),
-        ({"evaluation": {"of": "each"}}, "evaluation.of: got 'each'"),
-        ({"evaluation": {"ema": 0.9}}, "evaluation.ema: got .*'async_local_sgd'"),
     ],
 )
 def test_impossible_settings_are_rejected(changes, message, tmp_path):

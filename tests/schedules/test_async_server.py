@@ -16,7 +16,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from simdist.commands.cli import app
 from simdist.errors import InputError
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.runner import run
@@ -199,17 +198,9 @@ def test_further_passes_take_their_time(feature: str, passes: int) -> None:
     assert passes <= trained(scenario(2, 1, **FEATURES[feature])).seconds < passes + 0.5
 
 
-@pytest.mark.parametrize(
-    ("changes", "message"),
-    [
-        ({"accumulate": 2, "accumulate_sync": "every"}, "accumulate_sync: got 'every'"),
-        ({"attack": "inner_product"}, "attack.name: got 'inner_product'"),
-        ({"attack": {"name": "noise", "workers": 2}}, "attack.workers: got 2"),
-    ],
-)
-def test_impossible_training_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
-    with pytest.raises(InputError, match=message):
-        trained(scenario(**changes))
+def test_attackers_are_counted_without_the_server() -> None:
+    with pytest.raises(InputError, match=r"attack.workers: got 2"):
+        trained(scenario(attack={"name": "noise", "workers": 2}))
 
 
 def test_stale_gradients_weigh_less_on_request(go: Any) -> None:
@@ -231,31 +222,3 @@ def test_more_bandwidth_is_never_slower_among_equals(workers: int) -> None:
     assert ends == sorted(ends, reverse=True)
     # no network left: rounds of one second in which every training worker makes an update, and the last pushes
     assert ends[-1] == pytest.approx({2: 12, 5: 4}[workers], rel=1e-6)
-
-
-def refused(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    with pytest.raises(SystemExit) as ended:
-        app(list(arguments), prog_name="simdist")
-    message = capsys.readouterr().err
-    assert ended.value.code == 2, message
-    assert "Traceback" not in message
-    return message
-
-
-@pytest.mark.parametrize(("replicas", "shards"), [(2, 2), (1, 2), (1, 1)])
-def test_meshes_that_do_not_fit(capsys: pytest.CaptureFixture[str], tmp_path: Path, replicas: int, shards: int) -> None:
-    file = tmp_path / "scenario.yaml"
-    file.write_text(scenario().to_yaml())
-    mesh = [f"--set=mesh.replicas={replicas}", f"--set=mesh.shards={shards}", "--set=compute.speeds={}"]
-    message = refused(capsys, "run", str(file), *mesh, "--quiet", "--out", str(tmp_path / "run"))
-    assert f"{replicas} replicas x {shards} shards" in message
-    assert "2 or more" in message
-
-
-def test_no_stacked_engine(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    file = tmp_path / "scenario.yaml"
-    file.write_text(scenario().to_yaml())
-    message = refused(capsys, "run", str(file), "--engine=stacked", "--out", str(tmp_path / "run"))
-    assert "engine.name: got 'stacked'" in message
-    assert "'async_server'" in message
-    assert not (tmp_path / "run").exists()

@@ -134,11 +134,6 @@ def test_a_sequence_of_graphs_changes_every_inverse_chi_1_steps():
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"optimizer": {"name": "adamw", "lr": 0.01}}, "optimizer: got 'adamw'"),
-        ({"optimizer": {**SGD, "momentum": 0.9}}, "optimizer: .*momentum 0.9"),
-        ({"lr_schedule": {"warmup": 2}}, "lr_schedule"),
-        ({"attack": {"name": "inner_product"}}, "attack.name: got 'inner_product'"),
-        ({"attack": {"name": "a_little", "z": 1}}, "attack.name: got 'a_little'"),
         ({"schedule": {"strong_convexity": 2}}, "schedule.strong_convexity: got 2"),
         ({"schedule": {"graph": "exponential"}}, "schedule.graph: got 'exponential'"),
         ({"schedule": {"graph": "erdos_renyi", "edge_probability": 1, "redraw": True}}, "schedule.graph"),

@@ -89,14 +89,10 @@ def test_the_model_is_judged_where_the_class_says(optimizer: dict[str, Any], cha
     assert [loss if loss is None else float(loss) for loss in losses] == pytest.approx(wanted, rel=1e-10)
 
 
-@pytest.mark.parametrize("schedule", ["diloco", "gossip"])
 @pytest.mark.parametrize("optimizer", [FREE, SPLUS], ids=lambda each: each["name"])
-def test_replicas_that_train_apart_do_not_take_them(optimizer: dict[str, Any], schedule: str) -> None:
-    """What they would be judged at after a meeting is not what they have agreed on."""
-    with pytest.raises(InputError, match=rf"optimizer\.name: .*'{optimizer['name']}'.*'{schedule}'"):
-        scenario(optimizer, schedule=schedule, mesh={"replicas": 2})
-    with pytest.raises(InputError, match=r"schedule\.outer: .*evaluation parameters"):
-        scenario("adamw", schedule={"name": "diloco", "outer": optimizer}, mesh={"replicas": 2})
+def test_torch_optimizer_with_modes_is_rejected_if_replicas_differ(optimizer: dict[str, Any]) -> None:
+    with pytest.raises(InputError, match=rf"optimizer: .*'{optimizer['name']}'.*'diloco'"):
+        scenario(optimizer, schedule="diloco", mesh={"replicas": 2})
 
 
 @pytest.mark.slow

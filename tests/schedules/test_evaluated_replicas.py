@@ -9,7 +9,6 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_job, build_task
 from simdist.runs.resume import resume
 from simdist.runs.runner import run
@@ -102,8 +101,3 @@ def test_ray_equals_inline(schedule: Any, of: str, tmp_path: Path, warm_actors: 
     folder = cut(folder, "cut", 2)
     assert resume(folder, {}, progress=False)
     assert ended(folder) == inline
-
-
-def test_each_mode_is_rejected_for_synchronous_training() -> None:
-    with pytest.raises(InputError, match=r"evaluation\.of: .*'each'.*'every_step'.*'mean'"):
-        scenario("every_step", "each")

@@ -249,9 +249,6 @@ def build_dataset():
         ({"sequential": {"burst": 2}}, {}, "schedule.sequential: got window 2"),
         ({"sequential": {"burst": 2, "window": 4}}, {}, "schedule.sequential: got window 4"),
         ({"sequential": {"scheme": "multiplexed"}}, {}, "accumulate: got 1"),
-        ({}, {"mesh": {"replicas": 3, "shards": 2}}, "mesh: got 3"),
-        ({}, {"accumulate": 2, "accumulate_sync": "every"}, "accumulate_sync: got 'every'"),
-        ({}, {"clip_grad_norm": 1, "clip_grad_scope": "replica"}, "clip_grad_scope: got 'replica'"),
     ],
 )
 def test_impossible_settings_are_rejected(schedule, changes, error, train):

@@ -414,25 +414,9 @@ def test_optimizers_with_gathered_copies_or_adaptive_ranks_train(name, optimizer
 ADAPTIVE = {"optimizer": {"name": "ada_orth_dion", "lr": 0.02}}
 
 
-@pytest.mark.parametrize(
-    ("name", "changes", "key"),
-    [
-        ("async_local_sgd", {"engine": {"name": "stacked"}}, "engine.name"),
-        ("async_local_sgd", STAGED, "mesh.stages"),
-        ("async_local_sgd", {"attack": {"name": "inner_product"}}, "attack.name"),
-        ("pipeline", {"engine": {"lockstep": True}}, "engine.lockstep"),
-        ("every_step", {"wire": {"outer": "bf16"}}, "wire.outer"),
-        ("gossip", {"engine": {"lockstep": True}}, "engine.lockstep"),
-        (
-            "local_sgd",
-            {"optimizer": {"name": "ef21_muon", "lr": 0.02, "rank": 2, "server": "topk"}},
-            "optimizer.server",
-        ),
-    ],
-)
-def test_impossible_combinations_are_rejected_before_training(name, changes, key, train):
-    with pytest.raises(InputError, match=key):
-        train(name, **changes)
+def test_optimizer_that_would_discard_synchronization_is_rejected(train):
+    with pytest.raises(InputError, match=r"optimizer.server"):
+        train("local_sgd", optimizer={"name": "ef21_muon", "lr": 0.02, "rank": 2, "server": "topk"})
 
 
 def test_a_saved_run_with_adaptive_ranks_stays_in_lockstep():

@@ -102,7 +102,6 @@ def test_one_attacker_more_than_assumed_breaks_it_after_a_warning():
     ("changes", "error"),
     [
         ({"faulty": 3}, "schedule.faulty: got 3"),
-        ({"mesh": {"replicas": 1}}, "mesh.replicas: got 1"),
         ({"mesh": {"replicas": 5, "shards": 2}, "attack": {"name": "noise", "workers": 9}}, "attack.workers: got 5"),
     ],
 )

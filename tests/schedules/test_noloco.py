@@ -2,7 +2,6 @@
 
 import pytest
 
-from simdist.errors import InputError
 from simdist.runs.builders import build_task
 from tests.engines.events import trained
 from tests.schedules.subgroup_runs import (
@@ -10,7 +9,6 @@ from tests.schedules.subgroup_runs import (
     PlainReplica,
     assert_close,
     average,
-    build,
     count_bytes,
     run,
     scenario,
@@ -59,8 +57,3 @@ def test_every_pair_of_replicas_meets():
     rounds = [schedule.draw_groups(6, 0, step) for step in range(40)]
     assert all(sorted(r for group in groups for r in group) == list(range(6)) for groups in rounds)
     assert len({tuple(group) for groups in rounds for group in groups}) == 15
-
-
-def test_a_compressor_that_needs_a_fixed_group_is_rejected():
-    with pytest.raises(InputError, match=r"compression\.replicas.*ef21"):
-        build(scenario(NOLOCO, compression={"replicas": "ef21"}))

@@ -143,11 +143,6 @@ def test_a_delay_beyond_the_period_is_rejected():
         configure({**STREAMING, "delay": 4})
 
 
-def test_a_preset_rejects_a_second_compression():
-    with pytest.raises(InputError, match=r"compression\.replicas.*powersgd"):
-        train("sparseloco", compression={"replicas": "powersgd"})
-
-
 @pytest.mark.parametrize(("schedule", "key"), [("muloco", "optimizer.name"), ("qsr", "lr_schedule.shape")])
 def test_settings_that_defeat_the_method_get_a_note(schedule, key):
     chosen = configure(schedule)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from simdist.errors import InputError
 from simdist.runs.builders import build_job, build_task
 from tests.schedules.test_cross_replica_traffic import rows
 from tests.schedules.test_moment_methods import SGD, TEACHER, run_torch, train
@@ -16,9 +15,8 @@ CPU = torch.device("cpu")
 SIZE = 153
 
 
-def build_program(compression=None, **settings):
-    changes = {"compression": {"replicas": compression}} if compression else {}
-    chosen = scenario((2, 1), workload=TEACHER, schedule={"name": "sparta", **settings}, **changes)
+def build_program(**settings):
+    chosen = scenario((2, 1), workload=TEACHER, schedule={"name": "sparta", **settings})
     return chosen.schedule.program(build_job(chosen, build_task(chosen)))
 
 
@@ -79,9 +77,3 @@ def test_a_dry_run_draws_no_permutation(monkeypatch):
     program = build_program(fraction=0.1)
     monkeypatch.delattr(torch, "randperm")
     assert program.subsets.select(0, torch.device("meta")).shape == (16,)
-
-
-def test_compression_needs_an_outer_step():
-    with pytest.raises(InputError, match=r"compression\.replicas.*powersgd"):
-        build_program({"name": "powersgd", "rank": 2})
-    assert build_program({"name": "powersgd", "rank": 2}, diloco={}).outer.reduction.chosen.replicas is not None

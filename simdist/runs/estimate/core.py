@@ -36,7 +36,6 @@ from simdist.runs.estimate.steps import (
 )
 from simdist.runs.estimate.tensor_parallel import (
     build_tensor_parallel_task,
-    check_elementwise_updates,
     list_tensor_parallel_notes,
 )
 from simdist.runs.timing_builders import build_compute, build_step_simulator
@@ -328,10 +327,7 @@ def estimate_step_seconds(scenario: Scenario, simulators: SimulatorCache | None 
 
 def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:
     """Return the job of a scenario whose model is on the meta device."""
-    job = build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
-    if task.tensor_split:
-        check_elementwise_updates(scenario, job)
-    return job
+    return build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
 
 
 def build_meta_task(scenario: Scenario) -> Task:

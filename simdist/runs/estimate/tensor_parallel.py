@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
 from simdist.machine.limits import PLANNED_TENSOR_PASS_LIMIT
@@ -13,17 +12,14 @@ from simdist.workloads.equivalent_decoder import LLAMA_LIKE_TYPES, find_equivale
 from simdist.workloads.tensor_parallel_decoder import TensorParallelDecoder
 from simdist.workloads.transformers import Transformers
 
-if TYPE_CHECKING:
-    from simdist.schedules import Job
-
 
 def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
     """Return the part of the model that one worker of a tensor-parallel group holds.
 
     Raises:
-        InputError: if the model or the schedule does not support tensor parallelism.
+        InputError: if the model does not support tensor parallelism.
     """
-    mesh, workload, schedule = scenario.mesh, scenario.workload, scenario.schedule
+    mesh, workload = scenario.mesh, scenario.workload
     if isinstance(workload, Transformers):
         workload = find_equivalent_decoder(workload) or workload
     # A subclass that builds another task may have other layers.
@@ -33,11 +29,6 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
             f"expected 1, a Hugging Face model of type {' or '.join(LLAMA_LIKE_TYPES)}, or a preset with your model's "
             "sizes: llama3-8b with --set for workload.width, depth, heads, kv_heads, head_dim, hidden, vocabulary and "
             "tied. `simdist launch` runs any script that uses DTensor"
-        )
-    if not schedule.supports_stages:
-        raise InputError(
-            f"mesh.tensor: got {mesh.tensor} with schedule {schedule.name!r}, which needs whole layers on each "
-            "replica; expected 1, or a schedule such as 'every_step' or 'diloco'"
         )
     if not scenario.lockstep:
         passes = scenario.workers * scenario.steps * scenario.accumulate * workload.depth // mesh.stages
@@ -50,18 +41,6 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
         scenario.torch_dtype,
         None if loss_dtype is None else torch_dtype(loss_dtype),
     )
-
-
-def check_elementwise_updates(scenario: Scenario, job: Job) -> None:
-    """Raise InputError if the optimizer or the outer optimizer would treat a slice of a matrix as the whole."""
-    outer = scenario.schedule.averages("replicas", job).rule
-    for key, rule in (("optimizer", scenario.optimizer.unwrap()), ("schedule.outer", outer)):
-        if not rule.elementwise:
-            raise InputError(
-                f"{key}.name: got {rule.name!r} with mesh.tensor {scenario.mesh.tensor}, but its update needs whole "
-                "parameters, of which each worker has only a slice; expected an elementwise optimizer such as "
-                "'adamw', or mesh.tensor 1 with more mesh.shards"
-            )
 
 
 def list_tensor_parallel_notes(scenario: Scenario) -> Iterator[str]:

@@ -10,22 +10,20 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optimizers import SGD
-from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
+from simdist.parallelism.replica import WorkerState
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Report
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.decentralized.dadao_events import EventProcess, derive_constants
 from simdist.schedules.decentralized.graphs import GraphSequence, GraphSettings
-from simdist.schedules.local.base import LocalProgram
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.local.base import LocalProgram, PeerSchedule
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveFloat
 
 
 @schedules.register("dadao")
-class DADAO(GraphSettings, Schedule):
+class DADAO(GraphSettings, PeerSchedule):
     """DADAO: gradients and pairwise exchanges at independent Poisson times, for strongly convex losses only.
 
     A step is one unit of the method's continuous time, in which each replica computes one gradient on average. The
@@ -41,11 +39,13 @@ class DADAO(GraphSettings, Schedule):
     strong_convexity: PositiveFloat
     smoothness: PositiveFloat | None = None
 
-    uniform: ClassVar[bool] = False
-    differs: ClassVar[bool] = True
     # The dual variables sum to zero only if both ends of an exchange see the same difference.
     needs_lossless_params: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"ema", "gradient_sync", "matrix_batches"}
+    conflicts: ClassVar[Conflicts] = {
+        **dict.fromkeys(("stateful", "lr_schedule", "matrix_batches"), "has its own update rule and step sizes"),
+        "omniscient": "never has its replicas at the same step",
+        "ema": "makes a random number of updates in each step",
+    }
     train_loss_is: ClassVar[str] = "mean over the replicas with gradients in the last step, at their own parameters"
 
     def resolve_smoothness(self, job: Job) -> float:
@@ -57,9 +57,6 @@ class DADAO(GraphSettings, Schedule):
 
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         return StepPattern(random=True)
-
-    def averages(self, axis: str, job: Job) -> Job:
-        return job.restrict_to_replica()
 
     def review(self, job: Job) -> list[str]:
         notes = GraphSequence(self, job.mesh.replicas, job.seed).review()
@@ -78,26 +75,8 @@ class DADAO(GraphSettings, Schedule):
         """Build the worker program.
 
         Raises:
-            InputError: If the optimizer, the curvature bounds, the graph or the attack do not fit the method.
+            InputError: If the curvature bounds or the graph do not fit the method.
         """
-        rule = job.rule
-        if not isinstance(rule, SGD) or rule.momentum:
-            got = f"sgd with momentum {rule.momentum:g}" if isinstance(rule, SGD) else repr(rule.name)
-            raise InputError(
-                f"optimizer: got {got} with schedule {self.name!r}, which has its own update rule; expected sgd "
-                "without momentum, with lr = 1 / (4 schedule.smoothness)"
-            )
-        if job.lr_schedule != LearningRate():
-            raise InputError(
-                f"lr_schedule: got a schedule or scaling with {self.name!r}, whose step sizes follow from the "
-                "curvature; expected no lr_schedule"
-            )
-        if job.attack is not None and job.attack.omniscient:
-            raise InputError(
-                f"attack.name: got {job.attack.name!r}, which needs the honest gradients of the same step, with "
-                f"schedule {self.name!r}, whose replicas compute gradients at independent times; expected an attack "
-                "such as 'sign_flip' or 'noise'"
-            )
         if self.strong_convexity > (smoothness := self.resolve_smoothness(job)):
             source = "schedule.smoothness" if self.smoothness else "1 / (4 optimizer.lr)"
             raise InputError(

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import ClassVar
 
 from simdist.parallelism.job import Job
-from simdist.parallelism.local_step import SharpnessAware, reject_gradient_rule
+from simdist.parallelism.local_step import SharpnessAware
 from simdist.parallelism.replica import WorkerState
 from simdist.program import Worker
 from simdist.schedules.decentralized.gossip import MixingProgram, MixingSchedule
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import IterationCount, NonNegativeFloat, PositiveInt
 
 
@@ -33,9 +33,9 @@ class DFedSAM(MixingSchedule):
     gossip_steps: IterationCount = 1
 
     samples_once: ClassVar[bool] = False
+    conflicts: ClassVar[Conflicts] = {"sam": "evaluates its own second gradient"}
 
     def program(self, job: Job) -> DFedSAMProgram:
-        reject_gradient_rule(job.gradient_rule, job.rule.name, self.name)
         return DFedSAMProgram(job.add_transform(SharpnessAware(self.radius)), self)
 
 

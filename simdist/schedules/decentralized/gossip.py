@@ -11,9 +11,8 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
+from simdist.parallelism.replica import WorkerState
 from simdist.program import MeshShape, Worker
 from simdist.program.offers import uniform
 from simdist.program.program import Report
@@ -22,11 +21,12 @@ from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.decentralized.graphs import Graph as Graph
 from simdist.schedules.decentralized.graphs import GraphSequence, GraphSettings
 from simdist.schedules.decentralized.graphs import graph_neighbors as graph_neighbors
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.schedule import Conflicts, Periodic, schedules
 from simdist.settings import PositiveInt
 
 
-class MixingSchedule(GraphSettings, Schedule):
+class MixingSchedule(Periodic, GraphSettings, PeerSchedule):
     """Base class for schedules whose replicas train independently and mix their parameters over a graph.
 
     Attributes:
@@ -35,15 +35,9 @@ class MixingSchedule(GraphSettings, Schedule):
 
     every: PositiveInt = 1
 
-    uniform: ClassVar[bool] = False
     supports_stages: ClassVar[bool] = True
-    differs: ClassVar[bool] = True
     samples_once: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
-
-    @property
-    def cycle(self) -> int:
-        return self.every
+    conflicts: ClassVar[Conflicts] = {"one_replica": "mixes the models of several replicas"}
 
     def cycle_on(self, mesh: MeshShape) -> int:
         return self.every * self.count_graphs(mesh.replicas)
@@ -56,17 +50,8 @@ class MixingSchedule(GraphSettings, Schedule):
         varies = self.redrawn or self.graph in ("exponential", "custom")
         return step % self.every == 0 and (step if varies else -1)
 
-    def averages(self, axis: str, job: Job) -> Job:
-        return job.restrict_to_replica()
-
     def build_graphs(self, replicas: int, seed: int) -> GraphSequence:
-        """Return the graphs of a run.
-
-        Raises:
-            InputError: If there is only one replica, or the graph does not exist for this number of replicas.
-        """
-        if replicas < 2:
-            raise InputError(f"mesh.replicas: got {replicas} for schedule {self.name}; expected 2 or more")
+        """Return the graphs of a run; raise InputError if they do not exist for this number of replicas."""
         return GraphSequence(self, replicas, seed)
 
     def review(self, job: Job) -> list[str]:

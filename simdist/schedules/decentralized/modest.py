@@ -12,7 +12,7 @@ from simdist.errors import InputError
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.local_step import charge_elementwise
-from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
+from simdist.parallelism.replica import WorkerState
 from simdist.parallelism.replica_statistics import average_models, measure_replica_drift
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.program import MeshShape, Worker, together
@@ -24,7 +24,8 @@ from simdist.schedules.decentralized.modest_sampling import Handover, Probe, Sam
 from simdist.schedules.event_stamps import EventStamps
 from simdist.schedules.federated.base import review_restarts
 from simdist.schedules.federated.messages import TensorChannel
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.schedule import Conflicts, schedules
 
 #: Bytes of a ping, a reply or a notice of membership: three 32-bit integers.
 CONTROL_BYTES = 12
@@ -33,7 +34,7 @@ VIEW_ENTRY_BYTES = 16
 
 
 @schedules.register("modest")
-class MoDeST(SamplingSettings, Schedule):
+class MoDeST(SamplingSettings, PeerSchedule):
     """MoDeST: a hash-ordered sample of replicas trains in each round, and members of the next sample aggregate.
 
     Participants train the model that they receive with a fresh optimizer, and send it to the aggregators, which send
@@ -42,10 +43,8 @@ class MoDeST(SamplingSettings, Schedule):
 
     name: str = "modest"
 
-    uniform: ClassVar[bool] = False
-    differs: ClassVar[bool] = True
     samples_once: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"ema", "gradient_sync"}
+    conflicts: ClassVar[Conflicts] = {"ema": "trains the model on other replicas in each round"}
     train_loss_is: ClassVar[str] = "mean over the participants of the last step's batches, before that step's update"
 
     @property
@@ -54,9 +53,6 @@ class MoDeST(SamplingSettings, Schedule):
 
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         return StepPattern(self.every, 0 if self.membership is None else steps, random=True)
-
-    def averages(self, axis: str, job: Job) -> Job:
-        return job.restrict_to_replica()
 
     def differs_if_last(self, job: Job, step: int) -> bool:
         last, within = (SamplePlan(self, replace(job, steps=n)).handovers.get(step) for n in (step, step + 1))

@@ -9,7 +9,6 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Decay, Rule
 from simdist.parallelism import Values
@@ -20,9 +19,9 @@ from simdist.program.offers import uniform
 from simdist.program.random import stream
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.local.base import LocalProgram
-from simdist.schedules.local.elastic_state import check_group_sizes, regroup_compression, tracks_group_mean
+from simdist.schedules.local.elastic_state import check_group_sizes, regroup_compression
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeFloat, PositiveFloat, PositiveInt
 
 
@@ -52,6 +51,7 @@ class NoLoCo(OuterLoopSchedule):
 
     uniform: ClassVar[bool] = False
     sends_models: ClassVar[bool] = True
+    conflicts: ClassVar[Conflicts] = {"group_mean": "draws new groups in every round"}
 
     @property
     def outer_optimizer(self) -> Rule:
@@ -82,11 +82,6 @@ class NoLoCoProgram(OuterLoopProgram):
         self._groups = lru_cache(maxsize=16)(self._map_groups)
         sizes = set(map(len, settings.draw_groups(job.mesh.replicas, job.seed, 0)))
         check_group_sizes(self.outer, sizes, "schedule.group_size")
-        if (method := job.compressions.replicas) is not None and tracks_group_mean(self.outer.reduction):
-            raise InputError(
-                f"compression.replicas: got {method.name!r}, which tracks the mean of a fixed group, but the groups of "
-                f"{settings.name} change in every round; expected a method such as error_feedback"
-            )
 
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
         if not self.ends_round(step):

@@ -30,13 +30,13 @@ from simdist.program.state_serialization import DynamicState, count_bytes
 from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.federated.messages import TensorChannel
 from simdist.schedules.federated.sampling import ClientPool, Weighting
-from simdist.schedules.schedule import Schedule
+from simdist.schedules.schedule import Conflicts, Periodic, Schedule
 from simdist.settings import PositiveInt
 
 SERVER = 0
 
 
-class FederatedSchedule(Schedule, ABC):
+class FederatedSchedule(Periodic, Schedule, ABC):
     """Base class for schedules in which a server averages the changes of a sample of clients in each round.
 
     Replica 0 is the server, and ``mesh.replicas - 1`` clients train in each round. They download the model with
@@ -60,7 +60,12 @@ class FederatedSchedule(Schedule, ABC):
     server_replicas: ClassVar[int] = 1
     sends_changes: ClassVar[bool] = True
     samples_once: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync", "ema"}
+    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
+    conflicts: ClassVar[Conflicts] = {
+        "one_replica": "uses replica 0 as its server",
+        "outer_modes": "evaluates the parameters that its outer optimizer trains",
+        **dict.fromkeys(("modes", "ema"), "restarts its clients in each round"),
+    }
     train_loss_is: ClassVar[str] = "mean over the round's clients of the last step's batches, at their own parameters"
 
     @field_validator("server", mode="before")
@@ -68,9 +73,9 @@ class FederatedSchedule(Schedule, ABC):
     def _default_to_sgd(cls, value: Any) -> Any:
         return {"name": "sgd", "lr": 1.0, **value} if isinstance(value, Mapping) and "name" not in value else value
 
-    @property
-    def cycle(self) -> int:
-        return self.every
+    def list_conflicts(self) -> Conflicts:
+        residuals = {} if self.compresses else {"compression.shards": "restarts its clients in each round"}
+        return {**super().list_conflicts(), **residuals}
 
     def kind(self, step: int) -> Hashable:
         return (step - 1) % self.every == 0, step % self.every == 0
@@ -163,7 +168,7 @@ class FederatedProgram(ReplicaProgram, ABC):
             clients update and the server averages. It needs ``exchanges_control`` and replicas of one shard.
 
     Raises:
-        InputError: If the mesh, the data or an optimizer does not suit a federation.
+        InputError: If the mesh or the data does not suit a federation.
     """
 
     #: Whether each client keeps a tensor per parameter between rounds, initially zero.
@@ -178,12 +183,6 @@ class FederatedProgram(ReplicaProgram, ABC):
     def __init__(self, job: Job, settings: FederatedSchedule, control: Values | None = None) -> None:
         if control and job.mesh.shards > 1:
             raise InputError(f"mesh.shards: got {job.mesh.shards}; expected 1 for schedule {settings.name!r}")
-        for key, rule in (("optimizer", job.rule), ("schedule.server", settings.server)):
-            if rule.has_modes:
-                raise InputError(
-                    f"{key}: got {rule.name!r}, which has separate training and evaluation parameters; expected an "
-                    f"optimizer without train() and eval() for schedule {settings.name!r}, such as 'sgd'"
-                )
         self.every = settings.every
         self.pool = ClientPool(job, settings.clients, settings.weighting)
         super().__init__(job, settings.averages("shards", job).exempt_server(self.pool.slots))

@@ -7,23 +7,14 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from simdist.errors import InputError
-from simdist.optimizers import SGD
 from simdist.parallelism import Layout, Values
 from simdist.parallelism.job import Job
-from simdist.parallelism.local_step import (
-    GradientFn,
-    GradientRule,
-    charge_elementwise,
-    compute_norm,
-    reject_gradient_rule,
-    scale_values,
-)
+from simdist.parallelism.local_step import GradientFn, GradientRule, charge_elementwise, compute_norm, scale_values
 from simdist.program import Worker
 from simdist.program.program import Report
 from simdist.program.state_serialization import DynamicState
 from simdist.schedules.federated.base import ClientState, FederatedProgram, FederatedSchedule
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeFloat, PositiveFloat
 
 
@@ -46,20 +37,16 @@ class DeltaSGD(FederatedSchedule):
     delta: NonNegativeFloat = 0.02
 
     samples_once: ClassVar[bool] = False
+    conflicts: ClassVar[Conflicts] = {
+        "sam": "evaluates its own second gradient",
+        "not_sgd": "needs steps that are proportional to the gradient",
+    }
 
     def kind(self, step: int) -> tuple[bool, bool, bool]:
         position = (step - 1) % self.every
         return position == 0, position == 1, position == self.every - 1
 
     def program(self, job: Job) -> DeltaSGDProgram:
-        """Build the program.
-
-        Raises:
-            InputError: If the optimizer is not SGD, whose steps are proportional to the gradient.
-        """
-        reject_gradient_rule(job.gradient_rule, job.rule.name, self.name)
-        if not isinstance(job.rule, SGD):
-            raise InputError(f"optimizer.name: got {job.rule.name!r} with schedule {self.name!r}; expected 'sgd'")
         return DeltaSGDProgram(job, self)
 
 

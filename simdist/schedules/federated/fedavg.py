@@ -74,8 +74,7 @@ class RobustFedAvgProgram(FederatedProgram):
         every = (state.control, *(result.change for result in results))
         vectors = torch.stack([torch.cat([values[piece.name].flatten() for piece in pieces]) for values in every])
         flat = await aggregate_on_worker(worker.labelled("optimizer"), self.aggregator, vectors[1:], vectors[0])
-        parts = zip(pieces, flat.split([piece.size for piece in pieces]), strict=True)
-        change = {piece.name: piece.local(x) for piece, x in parts}
+        change = self.layout.cut(pieces, flat, worker)
         return state._replace(outer=await self.outer.apply(worker, state.outer, change), control=change)
 
     def aggregate_buffers(self, clients: list[int], buffers: Sequence[Values]) -> Values:

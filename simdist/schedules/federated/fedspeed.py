@@ -7,12 +7,12 @@ from typing import ClassVar
 
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
-from simdist.parallelism.local_step import SharpnessAware, charge_elementwise, reject_gradient_rule
+from simdist.parallelism.local_step import SharpnessAware, charge_elementwise
 from simdist.program import Worker
 from simdist.program.program import Report
 from simdist.schedules.federated.base import ClientResult, ClientState, FederatedProgram, FederatedSchedule, ServerState
 from simdist.schedules.federated.sampling import Weighting
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import Fraction, NonNegativeFloat, PositiveFloat
 
 
@@ -38,9 +38,9 @@ class FedSpeed(FederatedSchedule):
     weighting: Weighting = "uniform"
 
     samples_once: ClassVar[bool] = False
+    conflicts: ClassVar[Conflicts] = {"sam": "evaluates its own second gradient"}
 
     def program(self, job: Job) -> FedSpeedProgram:
-        reject_gradient_rule(job.gradient_rule, job.rule.name, self.name)
         return FedSpeedProgram(job, self)
 
 

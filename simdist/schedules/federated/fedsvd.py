@@ -9,17 +9,16 @@ from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
-from pydantic import Field, model_validator
+from pydantic import Field
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optimizers import SGD
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.program import Worker
 from simdist.schedules.federated.base import ClientState, FederatedProgram, FederatedSchedule, ServerState
 from simdist.schedules.federated.messages import TensorChannel
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeInt
 from simdist.workloads.workload import Task
 
@@ -44,14 +43,9 @@ class FedSVD(FederatedSchedule):
     factors: dict[str, str] = Field(default_factory=lambda: dict(PEFT_FACTORS))
     refresh_every: NonNegativeInt = 1
 
-    @model_validator(mode="after")
-    def _check_server(self) -> FedSVD:
-        if self.refresh_every and not (isinstance(self.server, SGD) and not self.server.momentum):
-            raise ValueError(
-                f"got a server optimizer {self.server.name!r} with state, which would not follow the refactoring; "
-                "expected 'sgd' without momentum, or refresh_every 0"
-            )
-        return self
+    def list_conflicts(self) -> Conflicts:
+        own = {"stateful_server": "refactors the weights, but not the server's state"} if self.refresh_every else {}
+        return {**super().list_conflicts(), **own}
 
     @property
     def cycle(self) -> int:

@@ -25,14 +25,12 @@ class ClientPool:
         weights: Each client's share of the whole federation; they sum to 1.
 
     Raises:
-        InputError: If there is no slot, fewer clients than slots, or another number of data shards.
+        InputError: If there are fewer clients than slots, or another number of data shards.
     """
 
     def __init__(self, job: Job, clients: int | None, weighting: Weighting) -> None:
         self.slots, self._seed = job.mesh.replicas - 1, job.seed
         sizes = job.task.shard_sizes(clients or self.slots)
-        if not self.slots:
-            raise InputError("mesh.replicas: got 1; expected 2 or more: the server, and one for each client of a round")
         if clients not in (None, len(sizes)):
             raise InputError(
                 f"workload.partition.shards: got {len(sizes)} for {clients} clients; expected null, or {clients}"

@@ -28,7 +28,7 @@ from simdist.schedules.federated.base import (
 )
 from simdist.schedules.federated.split_learning_model import Side, cut_model
 from simdist.schedules.federated.split_learning_passes import BypassLink, CutLink, SidePasses
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeInt
 
 
@@ -59,8 +59,8 @@ class SplitLearning(FederatedSchedule):
     local_loss_steps: NonNegativeInt = 0
 
     sends_activations: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = frozenset(
-        {"accumulate", "activation_checkpointing", "buffers", "clip_grad_norm", "matrix_batches", "precision"}
+    conflicts: ClassVar[Conflicts] = dict.fromkeys(
+        ("attack", "gradient_rule", "privacy"), "divides each gradient between a client and the server"
     )
 
     @model_validator(mode="after")

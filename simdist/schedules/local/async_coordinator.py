@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
+from pydantic import Field
 from torch import Tensor
 
 from simdist.parallelism.job import Job
@@ -19,25 +20,28 @@ from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState
 from simdist.schedules.local.async_nesterov import DelayedNesterov, NesterovState
+from simdist.settings import NonNegativeInt, PositiveInt, Settings
+from simdist.units import Seconds
 
 
-class AsyncSettings(Protocol):
-    """The settings of the ``async_local_sgd`` schedule, which documents them."""
+class AsyncSettings(Settings):
+    """The settings of the schedule ``async_local_sgd``, which inherits them.
 
-    @property
-    def every(self) -> int: ...
+    Attributes:
+        every: Local steps per push (H in the paper).
+        outer: The server's optimizer, delayed Nesterov. ``buffer_size: 1`` is the naive baseline.
+        dynamic_updates: Whether to use dynamic local updates (DyLU): a replica takes ``floor(every * v / max v)``
+            steps, at least one, where v is its speed in its last assignment. The first assignment has ``every`` steps.
+        grace_period: Simulated time for which the server holds its reply to a push, so that replicas that finish close
+            together continue from the same parameters. It ends early once no replica is training.
+        server: The replica that hosts the server.
+    """
 
-    @property
-    def outer(self) -> DelayedNesterov: ...
-
-    @property
-    def dynamic_updates(self) -> bool: ...
-
-    @property
-    def grace_period(self) -> float: ...
-
-    @property
-    def server(self) -> int: ...
+    every: PositiveInt = 100
+    outer: DelayedNesterov = Field(default_factory=DelayedNesterov)
+    dynamic_updates: bool = False
+    grace_period: Seconds = 0.0
+    server: NonNegativeInt = 0
 
 
 class Work(NamedTuple):

@@ -30,6 +30,17 @@ class LocalSchedule(Schedule):
         return job if axis == "replicas" else job.restrict_to_replica()
 
 
+class PeerSchedule(Schedule):
+    """Base class for schedules whose replicas train independently and send each other models, not changes."""
+
+    uniform: ClassVar[bool] = False
+    differs: ClassVar[bool] = True
+    trains: ClassVar[frozenset[str]] = LocalSchedule.trains | {"compression.shards"}
+
+    def averages(self, axis: str, job: Job) -> Job:
+        return job.restrict_to_replica()
+
+
 class LocalProgram(ReplicaProgram):
     """Base class for programs whose step is a local training step followed by :meth:`synchronize`.
 

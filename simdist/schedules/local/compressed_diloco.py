@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any, TypeAlias
 
-from pydantic import BeforeValidator, SerializeAsAny, field_validator
+from pydantic import BeforeValidator, SerializeAsAny, ValidationInfo, field_validator
 
 from simdist.aggregation.aggregation import Aggregation, compressions
-from simdist.errors import InputError
 from simdist.named_config import ComponentKind
 from simdist.parallelism.job import Job
 from simdist.schedules.local.diloco import DiLoCo
+from simdist.schedules.schedule import Conflicts
 from simdist.settings import Coerced
 
 _COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
@@ -30,21 +29,17 @@ class CompressedDiLoCo(DiLoCo):
 
     @field_validator("compression", mode="before")
     @classmethod
-    def _apply_compression_defaults(cls, value: Any) -> Any:
-        if not isinstance(value, Mapping) or "name" in value:
-            return value
-        default = cls.model_fields["compression"].get_default(call_default_factory=True)
-        return {**default.model_dump(exclude_unset=True), "name": default.name, **value}
+    def _apply_compression_defaults(cls, value: Any, info: ValidationInfo) -> Any:
+        return cls._apply_defaults(value, info)
+
+    def list_conflicts(self) -> Conflicts:
+        own = {"compression.replicas": ("has its own compression", "schedule.compression=null")}
+        return {**super().list_conflicts(), **(own if self.compression else {})}
 
     def averages(self, axis: str, job: Job) -> Job:
         job = super().averages(axis, job)
         if axis != "replicas" or self.compression is None:
             return job
-        if job.compressions.replicas is not None:
-            raise InputError(
-                f"compression.replicas: got {job.compressions.replicas.name!r} with schedule {self.name!r}, which has "
-                f"its own compression ({self.compression.name}); expected this setting under schedule.compression"
-            )
         self.compression.check("replicas")
         if job.mesh.replicas > 1:
             self.compression.check_members(job.mesh.replicas)

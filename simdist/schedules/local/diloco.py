@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, ClassVar
 
-from pydantic import Field, field_validator
+from pydantic import Field, ValidationInfo, field_validator
 
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
 
 #: The outer optimizer settings from the paper.
@@ -38,24 +38,17 @@ class DiLoCo(OuterLoopSchedule):
     every: PositiveInt = 100
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(**OUTER_DEFAULTS))
 
+    conflicts: ClassVar[Conflicts] = {"outer_modes": "evaluates the parameters that its outer optimizer trains"}
+
     @property
     def outer_optimizer(self) -> Rule:
         return self.outer
 
     @field_validator("outer", mode="before")
     @classmethod
-    def _apply_outer_defaults(cls, value: Any) -> Any:
+    def _apply_defaults(cls, value: Any, info: ValidationInfo) -> Any:
+        """Apply settings that name no component to the field's default one."""
         if not isinstance(value, Mapping) or "name" in value:
             return value
-        default = cls.model_fields["outer"].get_default(call_default_factory=True)
+        default = cls.model_fields[str(info.field_name)].get_default(call_default_factory=True)
         return {**default.model_dump(exclude_unset=True), "name": default.name, **value}
-
-    @field_validator("outer")
-    @classmethod
-    def _reject_eval_modes(cls, value: Rule) -> Rule:
-        if value.has_modes:
-            raise ValueError(
-                "got an optimizer with separate training and evaluation parameters, which is not supported as the "
-                "outer optimizer; expected one without train() and eval(), such as sgd"
-            )
-        return value

@@ -21,7 +21,8 @@ from simdist.schedules.local.base import LocalProgram
 from simdist.schedules.local.diloco import DiLoCo
 from simdist.schedules.local.dipaco_paths import assign_paths, build_modules, count_examples
 from simdist.schedules.local.elastic_state import check_group_sizes
-from simdist.schedules.schedule import schedules
+from simdist.schedules.local.outer_loop import drop_trained
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
 
 
@@ -55,6 +56,7 @@ class DiPaCo(DiLoCo):
 
     supports_stages: ClassVar[bool] = False
     uniform: ClassVar[bool] = False
+    conflicts: ClassVar[Conflicts] = {"schedule.membership": "never synchronizes the whole model at once"}
 
     def program(self, job: Job) -> DiPaCoProgram:
         return DiPaCoProgram(job, self)
@@ -106,8 +108,7 @@ class DiPaCoProgram(LocalProgram):
     async def start(self, worker: Worker) -> DiPaCoState:
         trained = await self.replica.start(worker.within("shards"))
         states = [m.outer.attach(worker.among(m.replicas), trained) for m in self._list_modules(worker)]
-        # The modules share one inner state, so theirs stays empty.
-        return DiPaCoState(trained, [OuterLoopState(None, *state[1:]) for state in states])  # type: ignore[arg-type]
+        return DiPaCoState(trained, list(map(drop_trained, states)))
 
     async def synchronize(self, worker: Worker, state: DiPaCoState, step: int) -> Any:
         if step % self.every:

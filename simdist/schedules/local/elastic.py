@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, NamedTuple, Protocol, runtime_checkable
+from typing import Any, ClassVar, NamedTuple, Protocol, cast, runtime_checkable
 
 from torch import Tensor
 
@@ -42,8 +42,8 @@ class ElasticSchedule(LocalSchedule):
 
     membership: Membership | None = None
 
-    # The descriptor reads as a bool, which type checkers cannot see through a ClassVar.
-    uniform: ClassVar[bool] = _UniformWithoutMembership()  # type: ignore[assignment]
+    # A property would not do: this flag is also read on the class, and subclasses replace it with a constant.
+    uniform: ClassVar[bool] = cast("bool", _UniformWithoutMembership())
 
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         return super().find_step_pattern(mesh, steps)._replace(startup=0 if self.membership is None else steps)

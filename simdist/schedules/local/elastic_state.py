@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.parallelism import Reduction
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.program import Worker, together
 from simdist.program.state_serialization import from_plain, iter_tensors, to_plain
@@ -49,15 +48,6 @@ def _map_leaves(plain: Any, convert: Callable[[Any], Any]) -> Any:
     return [_map_leaves(item, convert) for item in plain] if isinstance(plain, list) else convert(plain)
 
 
-def tracks_group_mean(reduction: Reduction) -> bool:
-    """Return whether the compressor keeps a running mean of its ranks' states, as EF21 does, tying it to one group."""
-    method = reduction.chosen.replicas
-    return method is not None and any(
-        layout.startswith("mean") and name not in method.residuals
-        for name, layout in method.describe_state(False).items()
-    )
-
-
 def get_counters(memory: Any) -> dict[str, Tensor]:
     """Return the scalar fields of a compressor's state, such as its step count."""
     return {name: x for name, x in memory._asdict().items() if isinstance(x, Tensor) and not x.ndim}
@@ -73,7 +63,7 @@ def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> O
     if method is None:
         return state
     memories = outer.reduction.init(group, outer.layout.unstack(state.anchor))
-    if not tracks_group_mean(outer.reduction):
+    if not method.tracks_group_mean:
         for key, old in state.memories.items():
             residuals = {name: getattr(old, name) for name in method.residuals}
             memories[key] = memories[key]._replace(**get_counters(old), **residuals)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from simdist.optimizers import SGD
-from simdist.optimizers.base import Rule
 from simdist.parallelism import Reduction, Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import OuterLoopState
@@ -33,10 +31,6 @@ class LocalSGD(OuterLoopSchedule):
     name: str = "local_sgd"
     every: PositiveInt = 8
     warmup: NonNegativeInt = 0
-
-    @property
-    def outer_optimizer(self) -> Rule:
-        return SGD(lr=1.0)
 
     @property
     def cycle(self) -> int:

@@ -7,14 +7,13 @@ from typing import ClassVar, NamedTuple
 
 from torch import Tensor
 
-from simdist.errors import InputError
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
 from simdist.parallelism.resharding.tensors import Grid, NoteFn, select
 from simdist.parallelism.resharding.worker_states import combine_fields, reshard_stacks, reshard_worker_states
 from simdist.program import Worker
 from simdist.schedules.base_program import ReplicaProgram
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.schedule import Conflicts, Periodic, Schedule, schedules
 from simdist.settings import Fraction, PositiveInt
 
 
@@ -26,7 +25,7 @@ class LookaheadState(NamedTuple):
 
 
 @schedules.register("lookahead")
-class Lookahead(Schedule):
+class Lookahead(Periodic, Schedule):
     """Lookahead: synchronous training that periodically steps back toward slow weights (arXiv 1907.08610).
 
     Every ``every`` steps, ``slow <- slow + alpha (x - slow)`` and ``x <- slow``. It sends the same bytes as
@@ -46,20 +45,9 @@ class Lookahead(Schedule):
     compresses: ClassVar[bool] = True
     samples_once: ClassVar[bool] = True
     trains: ClassVar[frozenset[str]] = TRAINING_FEATURES
-
-    @property
-    def cycle(self) -> int:
-        return self.every
-
-    def kind(self, step: int) -> bool:
-        return step % self.every == 0
+    conflicts: ClassVar[Conflicts] = {"modes": "steps back only the trained parameters"}
 
     def averages(self, axis: str, job: Job) -> Job:
-        if job.rule.has_modes:
-            raise InputError(
-                f"optimizer.name: got {job.rule.name!r}, whose evaluation parameters would miss the steps back of "
-                f"{self.name}; expected an optimizer without train() and eval(), such as 'adamw'"
-            )
         return replace(job, rule=job.rule.allow_external_updates(job.mesh.shards))
 
     def reshard(self, old: Job, new: Job, saved: Grid, initial: Grid, note: NoteFn) -> Grid:

@@ -7,8 +7,6 @@ from collections.abc import Callable, Collection, Hashable
 from math import lcm
 from typing import Any, Literal, TypeAlias
 
-from simdist.optimizers import SGD
-from simdist.optimizers.base import Rule
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism.replica import Replica, WorkerState
@@ -32,10 +30,6 @@ class MomentSchedule(OuterLoopSchedule):
     @abstractmethod
     def periods(self) -> Collection[Period]:
         """The periods of all moments."""
-
-    @property
-    def outer_optimizer(self) -> Rule:
-        return SGD(lr=1.0)
 
     @property
     def cycle(self) -> int:

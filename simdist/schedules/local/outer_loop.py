@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Hashable
 from dataclasses import replace
+from typing import Any
 
 from torch import Tensor
 
 from simdist.errors import InputError
+from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
@@ -17,10 +17,11 @@ from simdist.parallelism.resharding.worker_states import reshard_outer_states, r
 from simdist.program import Worker
 from simdist.schedules.local.base import LocalProgram
 from simdist.schedules.local.elastic import ElasticSchedule
+from simdist.schedules.schedule import Periodic
 from simdist.settings import PositiveInt
 
 
-class OuterLoopSchedule(ElasticSchedule):
+class OuterLoopSchedule(Periodic, ElasticSchedule):
     """Base class for schedules that update common parameters, the *anchor*, every ``every`` steps.
 
     The outer gradient is the replicas' mean parameter change since the last synchronization. It is sent according to
@@ -30,16 +31,9 @@ class OuterLoopSchedule(ElasticSchedule):
     every: PositiveInt
 
     @property
-    @abstractmethod
     def outer_optimizer(self) -> Rule:
-        """The optimizer that updates the anchor."""
-
-    @property
-    def cycle(self) -> int:
-        return self.every
-
-    def kind(self, step: int) -> Hashable:
-        return step % self.every == 0
+        """The optimizer that updates the anchor. The default averages the replicas."""
+        return SGD(lr=1.0)
 
     def averages(self, axis: str, job: Job) -> Job:
         return replace(job, rule=self.outer_optimizer) if axis == "replicas" else super().averages(axis, job)
@@ -61,6 +55,12 @@ class OuterLoopSchedule(ElasticSchedule):
 
     def program(self, job: Job) -> LocalProgram:
         return OuterLoopProgram(job, self)
+
+
+def drop_trained(part: OuterLoopState) -> OuterLoopState:
+    """Return the outer state of a part of the model without the inner training state, which all parts share."""
+    nothing: Any = None
+    return part._replace(trained=nothing)
 
 
 class OuterLoopProgram(LocalProgram):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable
 
-from simdist.optimizers import SGD
-from simdist.optimizers.base import Rule
 from simdist.parallelism.job import Job
 from simdist.program import MeshShape
 from simdist.program.step_pattern import StepPattern
@@ -33,10 +31,6 @@ class QSR(OuterLoopSchedule):
     every: PositiveInt = 4
     alpha: NonNegativeFloat | None = None
     power: PositiveFloat = 2.0
-
-    @property
-    def outer_optimizer(self) -> Rule:
-        return SGD(lr=1.0)
 
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         return StepPattern(startup=steps)

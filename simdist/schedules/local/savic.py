@@ -8,8 +8,7 @@ from typing import Literal
 
 from torch import Tensor
 
-from simdist.optimizers import SGD
-from simdist.optimizers.base import Decay, Rule
+from simdist.optimizers.base import Decay
 from simdist.optimizers.moments import AdamSettings, exchange_entries
 from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism import Values
@@ -53,10 +52,6 @@ class SAVIC(FilterSchedule):
     decay: Decay | None = None
     floor: PositiveFloat | None = None
     clip: PositiveFloat | None = 5.0
-
-    @property
-    def outer_optimizer(self) -> Rule:
-        return SGD(lr=1.0)
 
     def kind(self, step: int) -> Hashable:
         return (step - 1) % self.every == 0, step % self.every == 0

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import OuterLoopState
@@ -17,7 +16,7 @@ from simdist.program import Worker
 from simdist.schedules.local.diloco import DiLoCo
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
 from simdist.schedules.local.sparse_subsets import SparseSubsets
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveFloat, PositiveInt
 
 
@@ -44,9 +43,11 @@ class SPARTA(OuterLoopSchedule):
     every: PositiveInt = 1
     diloco: DiLoCo | None = None
 
+    conflicts: ClassVar[Conflicts] = DiLoCo.conflicts
+
     @property
     def outer_optimizer(self) -> Rule:
-        return SGD(lr=1.0) if self.diloco is None else self.diloco.outer_optimizer
+        return super().outer_optimizer if self.diloco is None else self.diloco.outer_optimizer
 
     @property
     def cycle(self) -> int:
@@ -55,15 +56,14 @@ class SPARTA(OuterLoopSchedule):
     def kind(self, step: int) -> Hashable:
         return "outer" if self.diloco is not None and step % self.diloco.every == 0 else step % self.every == 0
 
+    def list_conflicts(self) -> Conflicts:
+        reason = ("sends only changing subsets unless it has a diloco step", "schedule.diloco={every: 100}")
+        own = dict.fromkeys(() if self.diloco else ("compression.replicas", "schedule.membership"), reason)
+        return {**super().list_conflicts(), **own}
+
     def program(self, job: Job) -> SPARTAProgram:
         if self.diloco is not None and self.diloco.membership is not None:
             raise InputError("schedule.diloco.membership: got events; expected them under schedule.membership")
-        if job.compressions.replicas is not None and self.diloco is None:
-            raise InputError(
-                f"compression.replicas: got {job.compressions.replicas.name!r}, but {self.name} sends a different "
-                "subset in each exchange and never a whole tensor; expected null with a wire.grads codec, or "
-                "schedule.diloco, whose outer step is compressed"
-            )
         return SPARTAProgram(job, self)
 
 

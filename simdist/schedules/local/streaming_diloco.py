@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
 
 from pydantic import model_validator
 
@@ -18,7 +18,8 @@ from simdist.program import Handle, MeshShape, Worker
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.local.base import LocalProgram
 from simdist.schedules.local.diloco import DiLoCo
-from simdist.schedules.schedule import schedules
+from simdist.schedules.local.outer_loop import drop_trained
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import Fraction, NonNegativeInt, PositiveInt
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ class StreamingDiLoCo(DiLoCo):
     pattern: Literal["strided", "sequential"] = "strided"
     delay: NonNegativeInt = 1
     alpha: Fraction = 0.5
+
+    conflicts: ClassVar[Conflicts] = {"schedule.membership": "never synchronizes the whole model at once"}
 
     @model_validator(mode="after")
     def _check_delay(self) -> StreamingDiLoCo:
@@ -120,7 +123,7 @@ class StreamingProgram(LocalProgram):
 
     async def start(self, worker: Worker) -> StreamingState:
         trained = await self.replica.start(worker.within("shards"))
-        fragments = [_detach(outer.attach(worker, trained)) for outer in self.outers]
+        fragments = [drop_trained(outer.attach(worker, trained)) for outer in self.outers]
         anchors = [outer.layout.unstack(state.anchor) for outer, state in zip(self.outers, fragments, strict=True)]
         return StreamingState(trained, fragments, [_make_idle(p, anchor) for p, anchor in enumerate(anchors)])
 
@@ -134,7 +137,7 @@ class StreamingProgram(LocalProgram):
             handle = await worker.begin(self.outers[p].mean(worker, fragment, step), tag=p)
             # The compression state is local, so only the mean has to wait.
             fragment, mean = handle.value
-            state.fragments[p], state.handles[p] = _detach(fragment), handle._replace(value=mean)
+            state.fragments[p], state.handles[p] = drop_trained(fragment), handle._replace(value=mean)
             if not delay:
                 state = await self.merge(worker, state, p)
         return state
@@ -152,12 +155,6 @@ class StreamingProgram(LocalProgram):
         mixed = {name: alpha * local[name] + (1 - alpha) * x for name, x in anchor.items()} if alpha else anchor
         merged: StreamingState = self.replace_shards(state, mixed)
         return merged
-
-
-def _detach(fragment: OuterLoopState) -> OuterLoopState:
-    """Drop the inner training state, which all fragments share."""
-    nothing: Any = None
-    return fragment._replace(trained=nothing)
 
 
 def _make_idle(tag: int, like: Values) -> Handle:

@@ -10,12 +10,12 @@ from pydantic import Field
 from torch import Tensor
 
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
+from simdist.parallelism.replica import WorkerState
 from simdist.program import Handle, MeshShape, Worker
 from simdist.program.program import Report
 from simdist.program.state_serialization import DynamicState
 from simdist.program.step_pattern import StepPattern
-from simdist.schedules.local.base import LocalProgram
+from simdist.schedules.local.base import LocalProgram, PeerSchedule
 from simdist.schedules.local.sparse_subsets import SparseSubsets
 from simdist.schedules.pipeline.asynchronous import AsyncSchedule, AsyncTrainer
 from simdist.schedules.schedule import schedules
@@ -23,7 +23,7 @@ from simdist.settings import Fraction, NonNegativeInt, PositiveFloat, PositiveIn
 
 
 @schedules.register("async_mesh")
-class AsyncMesh(AsyncSchedule):
+class AsyncMesh(AsyncSchedule, PeerSchedule):
     """AsyncMesh: asynchronous pipeline stages whose replicas average a few parameters at a time, without waiting.
 
     After an update, a worker starts an all-reduce of the next ``fraction`` of its shards, in a seeded rotation and
@@ -50,8 +50,7 @@ class AsyncMesh(AsyncSchedule):
     constant_exchanges: NonNegativeInt = 1000
     final_rate: Fraction = 0.01
 
-    differs: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_rule", "gradient_sync"}
+    trains: ClassVar[frozenset[str]] = PeerSchedule.trains - {"gradient_rule"}
 
     @property
     def cycle(self) -> int:
@@ -64,9 +63,6 @@ class AsyncMesh(AsyncSchedule):
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         tag_period = (self.delay + 1) * self.every
         return super().find_step_pattern(mesh, steps).combine(StepPattern(tag_period, startup=tag_period))
-
-    def averages(self, axis: str, job: Job) -> Job:
-        return job.restrict_to_replica()
 
     def review(self, job: Job) -> list[str]:
         notes = super().review(job)

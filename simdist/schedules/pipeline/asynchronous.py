@@ -7,7 +7,6 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import Any, ClassVar, NamedTuple
 
-from simdist.errors import InputError
 from simdist.optimizers.base import Decay
 from simdist.optimizers.nadam import NAdam
 from simdist.parallelism.job import Job
@@ -18,7 +17,7 @@ from simdist.program.program import Report
 from simdist.program.state_serialization import DynamicState
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.base_program import ReplicaProgram
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.schedule import Conflicts, Schedule, schedules
 from simdist.settings import NonNegativeInt
 from simdist.workloads.stages import StagePass
 
@@ -44,6 +43,11 @@ class AsyncSchedule(Schedule):
 
     uniform: ClassVar[bool] = False
     supports_stages: ClassVar[bool] = True
+    conflicts: ClassVar[Conflicts] = {"gradient_rule": "updates its weights while micro-batches are in flight"}
+
+    def list_conflicts(self) -> Conflicts:
+        own = {"no_betas": ("raises the first beta of delayed stages", "schedule.stage_momentum=null")}
+        return {**super().list_conflicts(), **({} if self.stage_momentum is None else own)}
 
     def kind(self, step: int) -> None:
         """Return the same key (None) for every step: the calls that dry runs share do not depend on it."""
@@ -70,17 +74,8 @@ class AsyncSchedule(Schedule):
         return [note] if job.stages else []
 
     def adjust_to_delay(self, job: Job) -> Job:
-        """Return the job of one stage with the corrections for its delay.
-
-        Raises:
-            InputError: If ``stage_momentum`` is set for an optimizer without ``betas``.
-        """
+        """Return the job of one stage with the corrections for its delay."""
         betas: Any = getattr(job.rule, "betas", None)
-        if self.stage_momentum is not None and betas is None:
-            raise InputError(
-                f"schedule.stage_momentum: got {self.stage_momentum} with optimizer {job.rule.name!r}, which has no "
-                "betas; expected null, or an optimizer such as 'nadam'"
-            )
         if job.stage is None or job.stage.in_flight == 1:
             return job
         delay = (job.stage.in_flight - 1) // job.accumulate

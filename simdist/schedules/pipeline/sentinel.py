@@ -24,7 +24,7 @@ from simdist.schedules.pipeline.sentinel_verifier import (
     init_verifier,
 )
 from simdist.schedules.pipeline.synchronous import PipelineSchedule
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import Fraction, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 
 
@@ -74,8 +74,7 @@ class Sentinel(PipelineSchedule):
     forgiveness: NonNegativeFloat = 0.1
     skip_downstream: bool = True
 
-    # Verifiers expect one message per micro-batch and step.
-    trains: ClassVar[frozenset[str]] = PipelineSchedule.trains - {"gradient_rule"}
+    conflicts: ClassVar[Conflicts] = {"gradient_rule": "verifies one message per micro-batch and step"}
 
     @property
     def attack_start(self) -> int:

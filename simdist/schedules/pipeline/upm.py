@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
 from functools import partial
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
 
 from simdist.compute_types import to_matmul_dtype
-from simdist.errors import InputError
 from simdist.linalg.flops import count_inverse, count_qr
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.param_groups import Assignment
@@ -24,14 +23,14 @@ from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.pipeline.adapted_decoder import name_dtype, replace_task, take_rows
 from simdist.schedules.pipeline.synchronous import PipelineSchedule
 from simdist.schedules.pipeline.upm_model import MorphedDecoder
-from simdist.schedules.schedule import schedules
+from simdist.schedules.schedule import Conflicts, Periodic, schedules
 from simdist.settings import Fraction, PositiveInt
 
 MORPH = "morph"
 
 
 @schedules.register("upm")
-class UPM(PipelineSchedule):
+class UPM(Periodic, PipelineSchedule):
     """Unextractable Protocol Models: stages keep changing their basis, so copies from different times do not fit.
 
     In a morph, each stage draws a transform T, folds it into its last matrix and sends it to the next stage, which
@@ -48,26 +47,12 @@ class UPM(PipelineSchedule):
     every: PositiveInt = 100
     epsilon: Fraction = 0.0
 
-    @property
-    def cycle(self) -> int:
-        return self.every
-
-    def kind(self, step: int) -> Hashable:
-        return step % self.every == 0
+    conflicts: ClassVar[Conflicts] = {
+        "one_stage": "acts between stages",
+        **dict.fromkeys(("modes", "kept_weights"), "morphs only the trained weights and their moments"),
+    }
 
     def adapt_job(self, job: Job) -> Job:
-        if not job.stages:
-            raise InputError(f"mesh.stages: got 1; expected at least 2, because {self.name!r} acts between stages")
-        if any(job.rule.rule_for(role).has_modes for role in ("matrix", "head", "vector")):
-            raise InputError(
-                f"optimizer.name: got {job.rule.name!r}, which keeps a second set of weights that {self.name!r} cannot "
-                "transform; expected an optimizer that evaluates the weights that it trains"
-            )
-        if job.rule.keeps_origin:
-            raise InputError(
-                f"optimizer.name: got {job.rule.name!r}, which would count each morph of {self.name!r} as distance "
-                "from its initial parameters; expected an optimizer with a learning rate, such as 'sgd'"
-            )
         return replace_task(job, MorphedDecoder(job.task, job.stages, self.name, not self.epsilon, job.seed))
 
     def program(self, job: Job) -> Program:

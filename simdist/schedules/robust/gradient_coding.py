@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import ClassVar, Literal
 
 from pydantic import model_validator
 
 from simdist.errors import InputError
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINING_FEATURES
-from simdist.program import MeshShape
+from simdist.schedules.parameter_server import ServerSchedule
 from simdist.schedules.robust.coded_program import CodedProgram
 from simdist.schedules.robust.coding_schemes import BurstyModel, CodingScheme, Multiplexed, SelectiveRepeat, SingleRound
 from simdist.schedules.robust.gradient_codes import CyclicRepetition, FractionalRepetition, GradientCode
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeFloat, NonNegativeInt, PositiveInt, Settings
 
 
@@ -49,7 +47,7 @@ class SequentialCoding(Settings):
 
 
 @schedules.register("gradient_coding")
-class GradientCoding(Schedule):
+class GradientCoding(ServerSchedule):
     """Gradient coding: redundant work gives a server the exact gradient despite stragglers (arXiv 1612.03301).
 
     Replica 0 is the server, and the mesh must have one shard. Each of the other n replicas computes the gradients of
@@ -69,21 +67,15 @@ class GradientCoding(Schedule):
     stragglers: NonNegativeInt = 1
     sequential: SequentialCoding | None = None
 
-    uniform: ClassVar[bool] = False
-    timeless: ClassVar[bool] = False
     straggles_by_step: ClassVar[bool] = True
-    server_replicas: ClassVar[int] = 1
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {
-        "attack",
-        "gradient_rule",
-        "gradient_sync",
-        "matrix_batches",
-        "privacy",
-    }
+    conflicts: ClassVar[Conflicts] = dict.fromkeys(
+        ("attack", "clip_grad_scope", "gradient_rule", "privacy"), "decodes only the sum of unaltered gradients"
+    )
     train_loss_is: ClassVar[str] = "mean over the last step's batches, at the parameters of that step's gradient"
 
-    def averages(self, axis: str, job: Job) -> Job:
-        return replace(job, mesh=MeshShape(1, 1))
+    def list_conflicts(self) -> Conflicts:
+        remedy = f"mesh.replicas={self.stragglers + 2}"
+        return {**super().list_conflicts(), "one_replica": ("uses replica 0 as its server", remedy)}
 
     def count_batch_workers(self, job: Job) -> int:
         return job.mesh.replicas - 1
@@ -121,25 +113,11 @@ class GradientCoding(Schedule):
         Raises:
             InputError: If the mesh, the batch or the model does not fit the code.
         """
-        if job.mesh.shards != 1 or job.mesh.replicas < 2:
-            raise InputError(
-                f"mesh: got {job.mesh.replicas} replicas x {job.mesh.shards} shards for schedule gradient_coding; "
-                "expected 2 or more replicas x 1 shard: replica 0 is the server, the others train"
-            )
         scheme = self.build_scheme(job.mesh.replicas - 1)
         if job.accumulate % scheme.size:
             raise InputError(
                 f"accumulate: got {job.accumulate}, but these settings divide each worker's batch into {scheme.size} "
                 f"shares; expected a multiple of {scheme.size}, with a smaller workload.batch if needed"
             )
-        for key, value, given in (
-            ("accumulate_sync", "every", job.sync_every),
-            ("clip_grad_scope", "replica", job.clips_replicas),
-        ):
-            if given:
-                raise InputError(
-                    f"{key}: got {value!r} with schedule gradient_coding, whose server sees only the sum of all "
-                    "gradients; expected the default"
-                )
         patience = None if self.sequential is None else self.sequential.patience
         return CodedProgram(self.averages("shards", job), scheme, job.mesh.replicas - 1, patience)

@@ -13,16 +13,17 @@ from simdist.aggregation.gathered_gradients import Members
 from simdist.aggregation.robust import describe_excess_attackers
 from simdist.errors import InputError
 from simdist.parallelism.job import Job
-from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
+from simdist.parallelism.replica import WorkerState
 from simdist.program import Worker
 from simdist.program.program import Report
 from simdist.schedules.base_program import ReplicaProgram
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import NonNegativeInt
 
 
 @schedules.register("monna")
-class MoNNA(Schedule):
+class MoNNA(PeerSchedule):
     """MoNNA: after each local step, a replica averages the parameters nearest to its own (arXiv 2209.10931).
 
     Each of the R replicas takes an optimizer step, all-gathers the parameters in ``wire.params``, and keeps the mean of
@@ -38,11 +39,9 @@ class MoNNA(Schedule):
     name: str = "monna"
     faulty: NonNegativeInt | None = None
 
-    uniform: ClassVar[bool] = False
     supports_stages: ClassVar[bool] = True
-    differs: ClassVar[bool] = True
     samples_once: ClassVar[bool] = True
-    trains: ClassVar[frozenset[str]] = TRAINING_FEATURES - {"gradient_sync"}
+    conflicts: ClassVar[Conflicts] = {"one_replica": "mixes the models of several replicas"}
     train_loss_is: ClassVar[str] = "mean over honest replicas of the last step's batches, before that step's update"
 
     def kind(self, step: int) -> None:
@@ -72,7 +71,7 @@ class MoNNAProgram(ReplicaProgram):
     """The MoNNA worker program. Byzantine replicas follow it too, except in what they broadcast.
 
     Raises:
-        InputError: If there is only one replica, or ``faulty`` or the attack involves too many.
+        InputError: If ``faulty`` or the attack involves too many.
     """
 
     differs: ClassVar[bool] = True
@@ -81,8 +80,6 @@ class MoNNAProgram(ReplicaProgram):
 
     def __init__(self, job: Job, settings: MoNNA) -> None:
         replicas, attackers = job.mesh.replicas, _count_attackers(job)
-        if replicas < 2:
-            raise InputError(f"mesh.replicas: got {replicas} for schedule monna; expected 2 or more")
         if 2 * settings.count_faulty(replicas) >= replicas:
             raise InputError(
                 f"schedule.faulty: got {settings.faulty} for {replicas} replicas, but monna tolerates only "

@@ -163,15 +163,7 @@ def test_a_plans_folder_retimes_like_a_new_plan(changes, tmp_path):
         (4, {"mesh__stages": 2, "mesh__shards": 64, "accumulate": 64, "workload__depth": 64}, "mesh, accumulate"),
         (2, {"workload__experts": 4, "workload__active_experts": 2}, "mesh.tensor: got 2 .*router"),
         (2, {"workload": "byte_gpt"}, "mesh.tensor: got 2 with workload 'byte_gpt'"),
-        (2, {"schedule": "dipaco", "mesh__replicas": 4}, "mesh.tensor: got 2 with schedule 'dipaco'"),
-        *(
-            pytest.param(2, changes, message, marks=pytest.mark.slow)
-            for changes, message in [
-                ({"optimizer": {"name": "muon", "lr": 0.1}}, "optimizer.name: got 'muon'"),
-                ({"schedule": {"name": "diloco", "outer": {"name": "muon", "lr": 0.1}}}, "outer.name: got 'muon'"),
-                ({"schedule": "subspace", "mesh__stages": 2}, "mesh.tensor: got 2"),
-            ]
-        ),
+        pytest.param(2, {"schedule": "subspace", "mesh__stages": 2}, "mesh.tensor: got 2", marks=pytest.mark.slow),
     ],
 )
 def test_layouts_that_cannot_be_planned_are_rejected(tensor, changes, message):

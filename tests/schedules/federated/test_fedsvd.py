@@ -99,7 +99,6 @@ def test_shards_refactor_padded_factors_and_other_parameters_are_averaged():
     [
         ({"factors": {"down": "up"}}, "schedule.factors.*down"),
         ({"factors": {"lora_B": "lora_B_missing", "base_layer.bias": "lora_B.default.weight"}}, "shape"),
-        ({"server": {"momentum": 0.9}}, "server"),
     ],
 )
 def test_impossible_settings_are_rejected(settings, key):

@@ -181,12 +181,10 @@ def test_each_client_has_its_own_data_shard():
 @pytest.mark.parametrize(
     ("name", "slots", "settings", "words"),
     [
-        ("fedavg", 0, {}, "mesh.replicas: got 1"),
         ("fedavg", 6, {}, "schedule.clients: got 5"),
         ("fedavg", 2, {"clients": 4}, "workload.partition.shards: got 5"),
         ("fedavg", 3, {"aggregator": {"name": "krum", "faulty": 1}}, "schedule.aggregator.faulty: got 1"),
         ("fedavg", 2, {"changes": {"attack": {"name": "sign_flip", "workers": 2}}}, "attack.workers: got 2 of 2"),
-        ("delta_sgd", 2, {"changes": {"optimizer": {"name": "adamw", "lr": 0.1}}}, "optimizer.name: got 'adamw'"),
     ],
 )
 def test_impossible_settings_are_rejected(name, slots, settings, words):

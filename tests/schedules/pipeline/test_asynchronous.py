@@ -6,7 +6,6 @@ import pytest
 import torch
 
 import simdist
-from simdist.errors import InputError
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.estimate.core import plan
 from simdist.schedules import AsyncMesh
@@ -135,11 +134,6 @@ def test_tied_weights_and_shards_resume_exactly_with_micro_batches_in_flight(tmp
     whole = train(tmp_path, steps=5, accumulate=2, schedule="async_pipeline", optimizer=NADAM, **settings)
     stopped = simdist.run(whole.scenario, tmp_path / "stopped", progress=False, on_step=lambda row: row["step"] == 2)
     assert simdist.resume(stopped, progress=False).summary["params_sha256"] == whole.summary["params_sha256"]
-
-
-def test_stage_momentum_needs_an_optimizer_with_betas(tmp_path):
-    with pytest.raises(InputError, match=r"schedule\.stage_momentum: got 0\.99"):
-        train(tmp_path, mesh={"stages": 2}, schedule={"name": "async_pipeline", "stage_momentum": 0.99})
 
 
 def train_mesh(tmp_path, steps=6, **schedule):

@@ -137,8 +137,6 @@ def test_bytes_equal_the_closed_form_and_the_plan(train):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"mesh": {}}, "mesh.stages: got 1"),
-        ({"optimizer": {"name": "dog"}}, "optimizer.name: got 'dog'"),
         ({"workload": {**LLAMA, "tied": True}}, "workload.tied: got true"),
         ({"workload": {"name": "teacher"}, "mesh": {"stages": 2}}, "schedule.name: got 'upm'"),
     ],

@@ -480,7 +480,6 @@ def test_irregular_schedules_have_no_profile(call: Call, scenario: str, tmp_path
     refused(
         call("check", scenario, *irregular, f"--set=compute.profile={tmp_path / 'profile.yaml'}"),
         "compute.profile: got",
-        "arrival order",
-        "compute.profile: null",
+        "compute.profile=null",
     )
     assert call("check", scenario, *irregular, *LOGNORMAL)[0] == 0, "stragglers are fine there"

@@ -1,0 +1,220 @@
+"""The table of settings that do not combine, from which docs/combinations.md and the rejection tests are generated.
+
+A *feature* is something that a scenario asks for. A schedule provides features through its class flags, and gives its
+own reasons against others in ``Schedule.conflicts``. ``scenario`` is a :class:`simdist.scenario.scenario.Scenario`,
+whose module imports this one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeAlias
+
+from simdist.errors import InputError, suggest
+from simdist.optimizers import SGD
+from simdist.parallelism.replica import TRAINING_FEATURES
+from simdist.scenario.variable_length import has_unequal_payloads
+from simdist.schedules import DiLoCo, EveryStep, Job, Schedule
+from simdist.schedules.schedule import Conflicts
+from simdist.settings import Settings
+
+Remedy: TypeAlias = str | Callable[[Schedule], str]
+
+
+class Feature(NamedTuple):
+    """Something that a scenario asks for, by default by changing one of the space-separated dotted ``keys``.
+
+    Attributes:
+        kind: describes the values that ask for it, unless all but the default do.
+        when: selects those values, given one of them and the scenario.
+        remedy: the value to advise, in YAML, if it is not the default.
+        in_job: a further condition on the scenario and its job, which is only known once the model is loaded. A
+            string replaces ``kind`` in the message.
+    """
+
+    keys: str
+    kind: str = ""
+    when: Callable[[Any, Any], object] | None = None
+    remedy: Remedy = ""
+    in_job: Callable[[Any, Job], object] | None = None
+
+
+def _optimizer(kind: str, when: Callable[[Any], object], keys: str = "optimizer") -> Feature:
+    remedy: Remedy = _suggest_optimizer if keys == "optimizer" else "{name: sgd, lr: 1}"
+    return Feature(keys, kind, lambda rule, _: hasattr(rule, "unwrap") and when(rule), remedy)
+
+
+def _suggest_optimizer(schedule: Schedule) -> str:
+    needs_sgd = schedule.list_conflicts().keys() & {"not_sgd", "stateful"}
+    return "{name: sgd, lr: 0.01}" if needs_sgd else "{name: adamw, lr: 0.001}"
+
+
+def _keeps_weights(rule: Any) -> bool:
+    return rule.keeps_origin or any(rule.rule_for(role).has_modes for role in ("matrix", "head", "vector"))
+
+
+def _is_plain_sgd(rule: Any) -> bool:
+    return isinstance(rule, SGD) and not rule.momentum
+
+
+def _describe_buffers(scenario: Any, job: Job) -> str:
+    return f"whose buffer {min(buffers)!r} changes during training" if (buffers := job.task.buffers()) else ""
+
+
+def _has_matrix_outer(scenario: Any, job: Job) -> bool:
+    return job.rule.elementwise and not scenario.schedule.averages("replicas", job).rule.elementwise
+
+
+_OUTER, _COMPRESSION = "schedule.outer schedule.diloco.outer schedule.server", "compression.replicas compression.shards"
+_MODES = "with separate evaluation parameters"
+FEATURES = {
+    **{key: Feature(key) for key in ("accumulate", "accumulate_sync", "activation_checkpointing", "attack", "privacy")},
+    **{key: Feature(key) for key in ("clip_grad_norm", "clip_grad_scope", "lr_schedule", *_COMPRESSION.split())},
+    **{key: Feature(key) for key in ("evaluation.ema", "evaluation.swa", "evaluation.of", "compute.profile")},
+    **{key: Feature(key) for key in ("wire.outer", "schedule.membership")},
+    **{key: Feature(f"mesh.{key}") for key in ("shards", "stages", "gradient_sync", "matrix_batches")},
+    "ema": Feature("evaluation.ema evaluation.swa"),
+    # The model applies the output dtype itself, under any schedule.
+    "precision": Feature("precision.param_dtype precision.reduce_dtype"),
+    "one_replica": Feature("mesh.replicas", "1", lambda size, _: size == 1, "2"),
+    "one_stage": Feature("mesh.stages", "1", lambda size, _: size == 1, "2"),
+    "by_unit": Feature("mesh.gradient_sync", "by_unit", lambda sync, _: sync == "by_unit"),
+    "lockstep": Feature("engine.lockstep", "true", lambda lockstep, _: lockstep),
+    "unequal_lockstep": Feature(
+        "engine.lockstep", "true, with unequal payloads", lambda on, s: on and has_unequal_payloads(s)
+    ),
+    "stacked": Feature("engine.name engine.block", "stacked", lambda name, _: name == "stacked", "inline"),
+    "overlap": Feature("overlap.policy", "", lambda _, s: s.overlap.problem(s.mesh.shards, False), "none"),
+    "omniscient": Feature(
+        "attack", "reading the honest gradients", lambda x, s: x.omniscient and s.mesh.replicas > 1, "sign_flip"
+    ),
+    "whole": Feature(_COMPRESSION, "comparing whole gradients", lambda method, _: method.whole),
+    "group_mean": Feature("compression.replicas", "tracking a fixed group's mean", lambda x, _: x.tracks_group_mean),
+    # A schedule can run gradient rules, and so list the former in ``trains``, but already have one of its own.
+    **dict.fromkeys(("gradient_rule", "sam"), _optimizer("taking a second gradient", lambda x: x.ascent_radius)),
+    "modes": _optimizer(_MODES, lambda x: x.has_modes),
+    "outer_modes": _optimizer(_MODES, lambda x: x.has_modes, _OUTER),
+    "kept_weights": _optimizer("keeping a second set of weights", lambda x: _keeps_weights(x.unwrap())),
+    "not_sgd": _optimizer("other than sgd", lambda x: not isinstance(x.unwrap(), SGD)),
+    "stateful": _optimizer("other than plain sgd", lambda x: not _is_plain_sgd(x.unwrap())),
+    "stateful_server": _optimizer("other than plain sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
+    "no_betas": _optimizer("without betas", lambda x: getattr(x.unwrap(), "betas", None) is None),
+    "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
+    "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
+    "sliced_outer": Feature("mesh.tensor", "with an outer optimizer that is not elementwise", in_job=_has_matrix_outer),
+    "checkpoint.every": Feature("checkpoint.every", in_job=lambda *_: True),
+    "buffers": Feature("workload", "with changing buffers, as in batch norm", in_job=_describe_buffers),
+    "early_clipping": Feature(
+        "clip_grad_scope", in_job=lambda s, job: s.schedule.averages("shards", job).clips_before_averaging
+    ),
+}
+#: A class flag of schedules, the value that some features require, and what a schedule with the other value does.
+REQUIREMENTS = (
+    ("compresses", True, _COMPRESSION, "does not average gradients over that axis (a codec under wire may apply)"),
+    ("differs", True, "evaluation.of", "trains one shared model"),
+    ("differs", False, "modes", "synchronizes parameters, but not the state from which those for evaluation follow"),
+    ("sends_changes", True, "wire.outer", "sends no parameter changes"),
+    ("supports_stages", True, "stages tensor", "needs the whole model on each replica"),
+    ("uniform", True, "lockstep", "makes different requests on different workers"),
+    ("timeless", True, "stacked overlap compute.profile", "depends on the order in which messages arrive"),
+    ("resumable", True, "checkpoint.every", "cannot be checkpointed, because it sets resumable or lockstep to False"),
+)
+#: Features that no schedule supports together, and why. The advice is to give up the first.
+EXCLUSIONS: dict[tuple[str, ...], str] = {
+    ("evaluation.ema", "evaluation.swa"): "only one model is evaluated and saved",
+    ("accumulate_sync", "stages"): "stages reduce their gradients after the last micro-batch",
+    ("accumulate_sync", "privacy"): "gradients would be sent before the step's noise is added",
+    ("stages", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
+    ("tensor", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
+    ("privacy", "buffers"): "neither clipping nor noise covers buffers, which GroupNorm and LayerNorm do without",
+    ("lockstep", "stages"): "stages make different requests",
+    ("unequal_lockstep",): "a variable-length codec's payloads differ between process groups or stacked workers",
+    ("by_unit", "whole"): "the aggregator needs the gradients of all units at once",
+    ("by_unit", "early_clipping"): "a replica's whole gradient must be clipped before any of it is averaged",
+    ("tensor", "matrix_optimizer"): "the update needs whole matrices, and a worker has only slices",
+    ("sliced_outer",): "the update of schedule.outer needs whole matrices, and a worker has only slices",
+}
+#: Settings that must be null once a key changes.
+_DEPENDENTS = {
+    "mesh.workers": ("mesh.replicas", "mesh.shards", "mesh.stages", "mesh.tensor"),
+    "mesh.split_at": ("mesh.stages",),
+    "engine.chunk": ("engine.name", "engine.block"),
+}
+
+
+def list_unsupported(schedule: Schedule, declared: bool = True) -> Conflicts:
+    """Return the features that a schedule rejects, with reasons. Without ``declared``, only those that its flags do."""
+    reasons = {name: f"does not list {name!r} in `trains`" for name in sorted(TRAINING_FEATURES)}
+    if schedule.differs or schedule.server_replicas:
+        reasons["gradient_sync"] = "does not all-reduce gradients over replicas in the backward pass"
+    for flag, needed, names, reason in REQUIREMENTS:
+        if bool(getattr(schedule, flag)) != needed:
+            reasons |= dict.fromkeys(names.split(), reason)
+    own = schedule.list_conflicts()
+    for name in own.keys() - FEATURES.keys():
+        raise InputError(f"conflicts: got {name!r}; expected one of {', '.join(FEATURES)}.{suggest(name, FEATURES)}")
+    merged: Conflicts = {**reasons, **own}
+    return {name: x for name, x in merged.items() if name not in schedule.trains and (declared or name in reasons)}
+
+
+def check_combinations(scenario: Any, job: Job | None = None) -> None:
+    """Raise InputError with a line for each setting that does not combine with the others, and what to set instead.
+
+    Without a ``job``, a schedule's ``conflicts`` are left out unless its flags imply them: a scenario may be the base
+    of overrides that supply, say, the mesh.
+    """
+    lines: dict[str, str] = {}
+    for name, reason in list_unsupported(scenario.schedule, declared=job is not None).items():
+        reason, advice = (reason, "") if isinstance(reason, str) else reason
+        for key, got, remedy in _find_uses(name, scenario, job):
+            options = [_add_dependents(advice or remedy, scenario), _suggest_schedule(key, scenario, job)]
+            expected = ", or ".join(filter(None, options)) or "another schedule"
+            lines[key] = f"{got} with schedule {scenario.schedule.name!r}, which {reason}; expected {expected}"
+    for (name, *others), reason in EXCLUSIONS.items():
+        for key, got, remedy in _find_uses(name, scenario, job):
+            partners = [f" with {k} {value}" for other in others for k, value, _ in _find_uses(other, scenario, job)]
+            if partners or not others:
+                lines[key] = f"{got}{''.join(partners)}, but {reason}; expected {_add_dependents(remedy, scenario)}"
+    if lines:
+        raise InputError("\n".join(f"{key}: got {line}" for key, line in lines.items()))
+
+
+def _find_uses(name: str, scenario: Any, job: Job | None) -> Iterator[tuple[str, str, str]]:
+    """Yield each key that asks for a feature, its value for a message, and the ``KEY=VALUE`` that gives it up."""
+    feature = FEATURES[name]
+    for key in feature.keys.split():
+        value, default = read_setting(scenario, key)
+        if value is None or not (feature.when(value, scenario) if feature.when else value != default):
+            continue
+        if not (found := feature.in_job is None or (job and feature.in_job(scenario, job))):
+            continue
+        got = "true" if value is True else repr(value)
+        if isinstance(value, Settings):
+            got = repr(value.name) if hasattr(value, "name") else str(value.model_dump(exclude_defaults=True))[:80]
+            got += f" ({found if isinstance(found, str) else feature.kind})" if feature.kind else ""
+        remedy = feature.remedy(scenario.schedule) if callable(feature.remedy) else feature.remedy
+        remedy = remedy or ("null" if default is None else "{}" if isinstance(default, Settings) else default)
+        yield key, got, "" if value is scenario.workload else f"{key}={remedy}"
+
+
+def read_setting(section: Any, key: str) -> tuple[Any, Any]:
+    """Return the value and the default of a dotted key, or Nones if there is no such setting."""
+    name, _, rest = key.partition(".")
+    if (field := getattr(type(section), "model_fields", {}).get(name)) is None:
+        return None, None
+    value = getattr(section, name)
+    return read_setting(value, rest) if rest else (value, field.get_default(call_default_factory=True))
+
+
+def _add_dependents(remedy: str, scenario: Any) -> str:
+    keys = [key for key, sources in _DEPENDENTS.items() if remedy.startswith(sources)]
+    return " and ".join([remedy, *(f"{key}=null" for key in keys if read_setting(scenario, key)[0] is not None)])
+
+
+def _suggest_schedule(key: str, scenario: Any, job: Job | None) -> str:
+    """Return ``schedule=NAME`` for a common schedule that supports all of the scenario's features, if there is one."""
+    for schedule in () if key.startswith("schedule.") else (EveryStep(), DiLoCo()):
+        other = scenario.model_copy(update={"schedule": schedule})
+        if not any(any(_find_uses(name, other, job)) for name in list_unsupported(schedule)):
+            return f"schedule={schedule.name}"
+    return ""
