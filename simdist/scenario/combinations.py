@@ -96,8 +96,8 @@ FEATURES = {
     "outer_modes": _optimizer(_MODES, lambda x: x.has_modes, _OUTER),
     "kept_weights": _optimizer("keeping a second set of weights", lambda x: _keeps_weights(x.unwrap())),
     "not_sgd": _optimizer("other than sgd", lambda x: not isinstance(x.unwrap(), SGD)),
-    "stateful": _optimizer("other than plain sgd", lambda x: not _is_plain_sgd(x.unwrap())),
-    "stateful_server": _optimizer("other than plain sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
+    "stateful": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x.unwrap())),
+    "stateful_server": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
     "no_betas": _optimizer("without betas", lambda x: getattr(x.unwrap(), "betas", None) is None),
     "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
     "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
@@ -153,8 +153,8 @@ def list_unsupported(schedule: Schedule, declared: bool = True) -> Conflicts:
     own = schedule.list_conflicts()
     for name in own.keys() - FEATURES.keys():
         raise InputError(f"conflicts: got {name!r}; expected one of {', '.join(FEATURES)}.{suggest(name, FEATURES)}")
-    merged: Conflicts = {**reasons, **own}
-    return {name: x for name, x in merged.items() if name not in schedule.trains and (declared or name in reasons)}
+    reasons = {name: reason for name, reason in reasons.items() if name not in schedule.trains}
+    return {**reasons, **{name: reason for name, reason in own.items() if declared or name in reasons}}
 
 
 def check_combinations(scenario: Any, job: Job | None = None) -> None:
@@ -194,6 +194,7 @@ def _find_uses(name: str, scenario: Any, job: Job | None) -> Iterator[tuple[str,
             got += f" ({found if isinstance(found, str) else feature.kind})" if feature.kind else ""
         remedy = feature.remedy(scenario.schedule) if callable(feature.remedy) else feature.remedy
         remedy = remedy or ("null" if default is None else "{}" if isinstance(default, Settings) else default)
+        # No setting changes what the user's model is.
         yield key, got, "" if value is scenario.workload else f"{key}={remedy}"
 
 

@@ -97,6 +97,7 @@ class Schedule(Settings, ABC):
         translate_lockstep(cls)
         if rejected := frozenset(cls.trains).intersection(vars(cls).get("conflicts", ())):
             cls.trains = cls.trains - rejected
+        # ``former`` explains a key that the class lacks, and accepts it as null.
         cls.former = {key: message for key, message in cls.former.items() if key != "membership"}
         if "membership" not in cls.model_fields:
             cls.former = {**cls.former, "membership": _NO_MEMBERSHIP}
@@ -118,7 +119,8 @@ class Schedule(Settings, ABC):
 
     def list_conflicts(self) -> Conflicts:
         """Return the ``conflicts`` of the class and its bases. Override it to add those that depend on settings."""
-        return {name: x for base in reversed(type(self).__mro__) for name, x in vars(base).get("conflicts", {}).items()}
+        declared = (vars(base).get("conflicts", {}) for base in reversed(type(self).__mro__))
+        return {name: reason for each in declared for name, reason in each.items() if name not in self.trains}
 
     def cycle_on(self, mesh: MeshShape) -> int:
         """Return the period of the communication pattern in steps on ``mesh``, including any rotation of peers."""

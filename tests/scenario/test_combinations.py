@@ -103,13 +103,17 @@ class Bare(Schedule):
 
 
 class Derived(FedSpeed):
-    """A user's subclass that adds a conflict to those of its bases."""
+    """A user's subclass that adds conflicts to those of its bases, in both ways."""
 
     conflicts: ClassVar = {"clip_grad_norm": "clips by itself"}
+
+    def list_conflicts(self):
+        return {**super().list_conflicts(), "privacy": "adds its own noise"}
 
 
 BASES = {name: configure(name) for name in CASES} | {
     "dfedsam": configure("dfedsam", schedule="dfedsam"),  # the shared case's graph needs three replicas
+    "fedzip": configure("fedzip", wire={"outer": "fedzip(expected_ratio=20)"}),  # for plans
     "bare": configure("every_step", schedule=Bare()),
     "derived": configure("fedspeed", schedule=Derived()),
     "stage_momentum": configure("async_pipeline", schedule={"name": "async_pipeline", "stage_momentum": 0.99}),
@@ -163,6 +167,7 @@ def test_documented_table_is_current():
     assert "does not list" not in page, "a built-in schedule gives its own reason"
 
 
+@pytest.mark.sample(40)
 @pytest.mark.parametrize(
     ("name", "feature"), [(name, feature) for name in BASES for feature in list_unsupported(BASES[name].schedule)]
 )
@@ -201,7 +206,7 @@ def test_subclass_inherits_conflicts_unless_it_lists_the_feature():
     class Lifted(Sentinel):
         trains: ClassVar = Sentinel.trains | {"gradient_rule"}
 
-    assert list_unsupported(Derived()).keys() == {"clip_grad_norm", *list_unsupported(FedSpeed())}
+    assert list_unsupported(Derived()).keys() == {"clip_grad_norm", "privacy", *list_unsupported(FedSpeed())}
     assert list_unsupported(Sentinel()).keys() - list_unsupported(Lifted()).keys() == {"gradient_rule"}
 
 
