@@ -1056,6 +1056,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Compressed": "simdist.scenario.sections:CompressionSetting",
         "FolderName": "simdist.scenario.scenario:FolderName",
     },
+    "simdist.scenario.combinations": {"other_methods": "simdist.scenario.method_warnings:find_method_deviations"},
     "simdist.scenario.dotted_keys": {
         "CHOICES": "SECTION_SELECTORS",
         "check_apart": "check_disjoint_keys",

@@ -106,7 +106,7 @@ class Outer:
     @uniform
     async def parameters(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         """Return the replicas' mean parameters and buffers; after a sync, the former are bitwise their common value."""
-        local = self.replica.judged(worker, state.trained)
+        local = self.replica.get_eval_shards(worker, state.trained)
         replicas = worker.mesh.measuring().replicas
         mean_change = {name: await replicas.mean(x) for name, x in self.change(state, local).items()}
         anchor = self.layout.unstack(state.anchor)

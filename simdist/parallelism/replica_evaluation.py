@@ -83,7 +83,7 @@ class ReplicaEvaluation:
             report["val_loss"] = await self.loss_of(worker, params, await self.combine_buffers(worker, state.buffers))
         if self.job.judges != "mean":
             full, replicas, losses = (
-                await self.whole(worker, self.judged(worker, state)),
+                await self.whole(worker, self.get_eval_shards(worker, state)),
                 worker.mesh.measuring().replicas,
                 [],
             )
@@ -102,14 +102,16 @@ class ReplicaEvaluation:
     @uniform
     async def parameters(self, worker: Worker, state: WorkerState) -> Values:
         """Return the full parameters to evaluate: their moving average if kept, else the optimizer's eval weights."""
-        full = await self.whole(worker, self.judged(worker, state))
+        full = await self.whole(worker, self.get_eval_shards(worker, state))
         for name in [name for name in state.buffers if name in full]:
             full[name] = await worker.mesh.measuring().workers.broadcast(state.buffers[name], 0)
         return full
 
-    def judged(self, worker: Worker, state: WorkerState) -> Values:
+    def get_eval_shards(self, worker: Worker, state: WorkerState) -> Values:
         """Return this worker's shards to evaluate: the moving average if kept, else the optimizer's eval weights."""
         return self.local(state, state.averages or self.evaluated(worker, state))
+
+    judged = get_eval_shards  # the released name
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
         """Return the stacked shards that the optimizers offer for evaluation, usually the parameters themselves."""

@@ -107,7 +107,7 @@ class ReplicaProgram(Program):
 
     @uniform
     async def _average_replicas(self, worker: Worker, trained: WorkerState) -> Values:
-        replicas, local = worker.mesh.measuring().replicas, self.replica.judged(worker, trained)
+        replicas, local = worker.mesh.measuring().replicas, self.replica.get_eval_shards(worker, trained)
         skipped = () if self.averages_frozen else trained.still
         local |= {name: await replicas.mean(x) for name, x in local.items() if name not in skipped}
         return await self.replica.whole(worker, local) | await self.replica.combine_buffers(worker, trained.buffers)

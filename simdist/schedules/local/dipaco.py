@@ -127,7 +127,7 @@ class DiPaCoProgram(LocalProgram):
 
     async def _gather_paths(self, worker: Worker, state: DiPaCoState) -> list[tuple[Values, Values]]:
         """Return each path's full parameters and buffers. A module is the mean over the replicas that share it."""
-        local, replicas = self.replica.judged(worker, state.trained), worker.mesh.measuring().replicas
+        local, replicas = self.replica.get_eval_shards(worker, state.trained), worker.mesh.measuring().replicas
         for module, own in zip(self._list_modules(worker), state.modules, strict=True):
             sharers, anchor = worker.among(module.replicas).mesh.measuring(), module.outer.layout.unstack(own.anchor)
             local |= {name: x - await sharers.replicas.mean(x - local[name]) for name, x in anchor.items()}
