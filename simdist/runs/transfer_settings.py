@@ -88,7 +88,7 @@ def review_transfers(scenario: Scenario, job: Job, keys: Collection[str], planne
                     probed = job
                     if meta and not planned:
                         probed = build_job(plain, plain.workload.build(plain.seed, plain.torch_dtype, META), True)
-                    used, labels = _probe(scenario, build_program(plain, probed), steps, meta, keys)
+                    used, labels = _probe(scenario, job, build_program(plain, probed), steps, meta, keys)
             except (Exception, SystemExit):  # User code may raise anything. The run itself reports real faults.
                 continue
             extent = "" if steps[-1] == job.steps else f" in the first {steps[-1]} steps"
@@ -113,19 +113,22 @@ def _isolate() -> Iterator[None]:
 
 
 def _probe(
-    scenario: Scenario, program: Program, steps: Sequence[int], meta: bool, keys: Collection[str]
+    scenario: Scenario, job: Job, program: Program, steps: Sequence[int], meta: bool, keys: Collection[str]
 ) -> tuple[set[str], set[Label]]:
     """Return the settings that apply to the transfers, and their labels. Stop once all ``keys`` apply."""
     probe = TransferProbe(program, steps, scenario.steps, scenario.schedule.kind if meta else None)
     workers = range(1 if scenario.lockstep else scenario.workers)
     wiring, used, labels = build_wiring(scenario), set[str](), set[Label]()
+    overlapped = {*PASS_PURPOSES, "optimizer"}
+    if scenario.schedule.averages("shards", job).mesh.replicas == 1:
+        overlapped.discard("grad_reduce")  # Replicas that train alone can average gradients only after the passes.
     with closing(probe.iter_transfers(scenario.mesh.shape, workers, scenario.seed)) as transfers:
         for label, collective in transfers:
             labels.add(label)
             used.add(f"wire.{wiring.select_kind(label)}")
             if collective:
                 used.add("network.collectives")
-                if label.purpose in (*PASS_PURPOSES, "optimizer"):
+                if label.purpose in overlapped:
                     used.add("overlap.policy")
             if used.issuperset(keys):
                 break

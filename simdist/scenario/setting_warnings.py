@@ -7,18 +7,14 @@ from fnmatch import fnmatchcase
 from math import prod
 from typing import TYPE_CHECKING, Any
 
-import torch
-
-from simdist.codecs import Cast
-from simdist.codecs.config import get_cached_codec
-from simdist.errors import InputError, SimdistError, suggest
+from simdist.errors import InputError, suggest
 from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
-from simdist.program.objective import MicroBatch, RngKey
 from simdist.scenario.clipping_warnings import review_clipping
 from simdist.scenario.combinations import read_setting
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
+from simdist.scenario.precision_warnings import review_compute_dtype, review_loss_dtype
 from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.timing.compute.profiles import ProfileFile
@@ -51,7 +47,8 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *(() if scenario.network.trace is None else read_trace_file(scenario.network.trace).notes),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
-        *_note_decay(scenario, job, updated),
+        *_note_decay(scenario, scenario.schedule.averages("shards", job)),
+        *_note_checkpointing(scenario, task),
         *_note_cycles(scenario, planned and scenario.losses is None),
         *scenario.schedule.review(job),
         *(scenario.schedule.review_plan(job) if planned else []),
@@ -66,10 +63,10 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *_note_mesh(scenario, scenario.schedule.averages("shards", job)),
         *find_method_deviations(scenario, job),
         *_note_frozen(task),
-        *([] if planned else _note_loss_dtype(scenario, job)),
+        *([] if planned else review_loss_dtype(scenario, job)),
         *find_missing_units(scenario.network),
         *_note_bandwidth(scenario),
-        *_note_compute_dtype(scenario),
+        *review_compute_dtype(scenario),
     ]
 
 
@@ -94,6 +91,8 @@ def _note_stages(scenario: Scenario, job: Job) -> Iterator[str]:
             f"accumulate: {micros} micro-batches cannot fill {stages} stages, which idle for at least "
             f"{(stages - 1) / (micros + stages - 1):.0%} of a step; raise accumulate and lower workload.batch"
         )
+    if job.stages and scenario.mesh.shards > 1 and scenario.mesh.reshard_after_forward is False:
+        yield "mesh.reshard_after_forward: false has no effect because stages keep their parameters by default"
     if job.stages and job.compressions.whole:
         yield f"compression.replicas: each of the {stages} stages compares only its own gradients"
 
@@ -147,7 +146,13 @@ def _check_groups(scenario: Scenario, updated: list[ParamSpec]) -> None:
             )
 
 
-def _note_decay(scenario: Scenario, job: Job, updated: list[ParamSpec]) -> Iterator[str]:
+def _note_checkpointing(scenario: Scenario, task: Task) -> Iterator[str]:
+    if (mode := scenario.activation_checkpointing) != "none" and all(unit.root for unit in task.units):
+        yield f"activation_checkpointing: {mode} has no effect because the model is one FSDP unit; see workload.units"
+
+
+def _note_decay(scenario: Scenario, job: Job) -> Iterator[str]:
+    updated = [param for unit in job.task.units for param in unit.params if param.moves]
     rule = scenario.optimizer.unwrap()
     auxiliary = getattr(rule, "auxiliary", None)
     if auxiliary is not None and auxiliary.weight_decay > 0:
@@ -316,23 +321,6 @@ def _note_bandwidth(scenario: Scenario) -> list[str]:
     return [f"network.bandwidth: {rate} applies to none of the links; {source}, and network.speed scales all of them"]
 
 
-def _note_compute_dtype(scenario: Scenario) -> list[str]:
-    """Report the compute dtype if the encoding of gathered parameters (``wire.params``) may affect it unexpectedly."""
-    wire, dtype = scenario.wire.params, scenario.computes_in
-    rates = scenario.compute.rates
-    slower = rates["training", dtype] < rates["training", "bfloat16"]
-    if wire is None or scenario.precision.param_dtype is not None:
-        return []
-    codec, sharded = get_cached_codec(wire), scenario.mesh.shards > 1
-    if not sharded and dtype != scenario.dtype:
-        return [f"wire.params: {wire} only times the passes as {dtype}; without shards, no parameters are gathered"]
-    if not slower or codec.lossless(scenario.torch_dtype) or not (sharded or isinstance(codec, Cast)):
-        return []
-    slow = f"the passes compute in {dtype}, slower than bfloat16 on {scenario.compute.device}"
-    advice = " (set precision.param_dtype for mixed precision)" if "precision" in scenario.schedule.trains else ""
-    return [f"wire.params: {wire} only sets how parameters are sent; {slow}{advice}"]
-
-
 def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeModel) -> Iterator[str]:
     """Yield notes on the work that the user's measured compute times omit, and on the codecs with measured times."""
     if compute.profile is not None:
@@ -349,44 +337,3 @@ def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeMode
             f"compute.codec: measured times are used for {', '.join(names)} regardless of compute.device, and are "
             f"scaled linearly above {largest:.3g} elements"
         )
-
-
-def _note_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
-    """Warn if the loss is computed in a 16-bit dtype, whose rounding makes loss curves look like staircases.
-
-    Also warn if the workload does not apply ``precision.output_dtype``.
-
-    Raises:
-        InputError: if the model's forward pass fails in mixed precision.
-    """
-    task, compute_dtype = job.task, job.precision.compute or scenario.torch_dtype
-    casts_output = task.output_dtype not in (None, compute_dtype)
-    if compute_dtype.itemsize >= torch.float32.itemsize and not casts_output:
-        return []
-    micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
-    with torch.no_grad(), task.around(micro.draw):
-        params = {name: x.to(compute_dtype) for name, x in task.initial().items()}
-        try:
-            loss = task.forward(params, task.buffers(), micro)[0]
-        except RuntimeError as error:
-            if job.precision.compute is None or isinstance(error, SimdistError):
-                raise
-            raise InputError(
-                f"precision.param_dtype: got {scenario.precision.param_dtype!r}, in which the forward pass fails "
-                f"({error}); expected a model that casts its buffers where they meet activations, because FSDP2's "
-                "mixed precision casts only parameters and inputs"
-            ) from error
-    if casts_output and loss.dtype == compute_dtype:
-        name = str(loss.dtype).removeprefix("torch.")
-        return [
-            f"precision.output_dtype: the workload computes its loss in {name}, not {scenario.precision.output_dtype}"
-        ]
-    if loss.dtype.itemsize >= torch.float32.itemsize or task.output_dtype is not None:
-        return []
-    advice = "set precision.output_dtype: float32"
-    if getattr(scenario.workload, "loss", "") is None:
-        advice = "the module should compute it in single precision: cross_entropy(logits.float(), targets)"
-    dtype_name, step = str(loss.dtype).removeprefix("torch."), torch.finfo(loss.dtype).eps
-    return [
-        f"the loss is computed in {dtype_name}, which rounds it in increments of up to {100 * step:.1g} %; {advice}"
-    ]

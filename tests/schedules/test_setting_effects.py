@@ -83,39 +83,33 @@ GRID = [
     *((name, 2, key) for name in sorted(SHARDED) for key in CHANGES if key.startswith(("wire", "mesh", "compression"))),
     *((name, 1, key) for name in ("every_step", "gossip", "async_server") for key in COMMON_CHANGES),
 ]
-#: Changes that leave these small cases as they are, without a note.
-SILENT = {
-    ("local_sgd", 1, "overlap.policy"),
-    ("local_sgd", 1, "evaluation.of"),
-    ("qsr", 1, "evaluation.of"),
-    ("des_loc", 1, "evaluation.of"),
-    ("single_merge", 1, "evaluation.of"),
-    ("fedsvd", 1, "optimizer.weight_decay"),
-    ("fedsvd", 1, "activation_checkpointing"),
-    ("delta_sgd", 1, "lr_schedule.shape"),
-    ("sentinel", 1, "mesh.gradient_sync"),
-    ("sentinel", 1, "overlap.policy"),
-    ("pipeline", 1, "mesh.gradient_sync"),
-    ("pipeline", 1, "overlap.policy"),
-    ("async_pipeline", 1, "overlap.policy"),
-    ("async_mesh", 2, "mesh.reshard_after_forward"),
-    ("sentinel", 2, "mesh.reshard_after_forward"),
-    ("sentinel", 2, "mesh.gradient_sync"),
+#: Changes to a baseline that is too small to show the effect of a setting, by schedule and setting.
+PREREQUISITES = {
+    # Replicas must differ when they are evaluated.
+    **{(name, "evaluation.of"): ("evaluation.every", 1) for name in ("local_sgd", "qsr", "single_merge")},
+    ("des_loc", "evaluation.of"): ("schedule.every", 3),
+    # Only the first step of a round reads the learning rate, so a second round must end.
+    ("delta_sgd", "lr_schedule.shape"): ("steps", 6),
+    # A stage needs several units to reduce.
+    **{
+        (name, key): ("workload.matrices", 4)
+        for name in ("pipeline", "async_pipeline", "sentinel")
+        for key in ("mesh.gradient_sync", "overlap.policy")
+    },
 }
 
 
 def mark_case(index, case):
     """Keep every 19th case without ``--all-cases``. The marker ``cover`` takes minutes to sample this grid."""
-    marks = [pytest.mark.exhaustive] if index % 19 else []
-    if case in SILENT:
-        marks.append(pytest.mark.xfail(reason="no effect and no note", raises=AssertionError, strict=True))
-    return pytest.param(*case, marks=marks)
+    return pytest.param(*case, marks=[pytest.mark.exhaustive] if index % 19 else [])
 
 
 @cache
-def build_baseline(name, shards):
+def build_baseline(name, shards, prerequisite):
     """Return a schedule's shared case, shortened to one round and the first step of the next."""
-    return override(configure(name, steps=4, evaluation={}), {"mesh.shards": shards})
+    return override(
+        configure(name, steps=4, evaluation={}), dict(filter(None, [("mesh.shards", shards), prerequisite]))
+    )
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +124,7 @@ def measure(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def measure_baseline(measure):
-    return cache(lambda name, shards: measure(build_baseline(name, shards)))
+    return cache(lambda *case: measure(build_baseline(*case)))
 
 
 def test_every_section_is_changed_or_neutral():
@@ -141,14 +135,15 @@ def test_every_section_is_changed_or_neutral():
 @pytest.mark.sample(4)
 @pytest.mark.parametrize(("name", "shards", "key"), [mark_case(*item) for item in enumerate(GRID)])
 def test_changed_setting_takes_effect_or_is_named(name, shards, key, measure, measure_baseline):
-    baseline = build_baseline(name, shards)
+    case = name, shards, PREREQUISITES.get((name, key))
+    baseline = build_baseline(*case)
     try:
         scenario = override(baseline, {key: (CHANGES | COMMON_CHANGES)[key]})
         notes = {note for note in prepare_run(scenario)[0].notes if key in note}
         unused = any(map(parse_unused_key, notes))
         if notes and key not in CODECS and not unused and notes - set(prepare_run(baseline)[0].notes):
             return
-        changed = measure(scenario) != measure_baseline(name, shards)
+        changed = measure(scenario) != measure_baseline(*case)
     except InputError as error:
         message = str(error)
     else:

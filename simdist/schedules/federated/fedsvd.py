@@ -58,6 +58,10 @@ class FedSVD(FederatedSchedule):
     def kind(self, step: int) -> Hashable:
         return super().kind(step), self.refreshes(step)
 
+    def averages(self, axis: str, job: Job) -> Job:
+        task = _PartlyFrozenTask(job.task, find_factors(job.task, self.factors))
+        return super().averages(axis, replace(job, task=cast("Task", task)))
+
     def program(self, job: Job) -> FedSVDProgram:
         pairs = find_factors(job.task, self.factors)
         return FedSVDProgram(replace(job, task=cast("Task", _PartlyFrozenTask(job.task, pairs))), self, pairs)

@@ -1,0 +1,74 @@
+"""Notes on the dtypes in which a run computes its passes and its loss."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from simdist.codecs import Cast
+from simdist.codecs.config import get_cached_codec
+from simdist.errors import InputError, SimdistError
+from simdist.program.objective import MicroBatch, RngKey
+
+if TYPE_CHECKING:
+    from simdist.scenario.scenario import Scenario
+    from simdist.schedules import Job
+
+
+def review_compute_dtype(scenario: Scenario) -> list[str]:
+    """Report the compute dtype if the encoding of gathered parameters (``wire.params``) may affect it unexpectedly."""
+    wire, dtype = scenario.wire.params, scenario.computes_in
+    rates = scenario.compute.rates
+    slower = rates["training", dtype] < rates["training", "bfloat16"]
+    if wire is None or scenario.precision.param_dtype is not None:
+        return []
+    codec, sharded = get_cached_codec(wire), scenario.mesh.shards > 1
+    if not sharded and dtype != scenario.dtype:
+        return [f"wire.params: {wire} only times the passes as {dtype}; without shards, no parameters are gathered"]
+    if not slower or codec.lossless(scenario.torch_dtype) or not (sharded or isinstance(codec, Cast)):
+        return []
+    slow = f"the passes compute in {dtype}, slower than bfloat16 on {scenario.compute.device}"
+    advice = " (set precision.param_dtype for mixed precision)" if "precision" in scenario.schedule.trains else ""
+    return [f"wire.params: {wire} only sets how parameters are sent; {slow}{advice}"]
+
+
+def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:
+    """Warn if the loss is computed in a 16-bit dtype, whose rounding makes loss curves look like staircases.
+
+    Also warn if the workload does not apply ``precision.output_dtype``.
+
+    Raises:
+        InputError: if the model's forward pass fails in mixed precision.
+    """
+    task, compute_dtype = job.task, job.precision.compute or scenario.torch_dtype
+    casts_output = task.output_dtype not in (None, compute_dtype)
+    if compute_dtype.itemsize >= torch.float32.itemsize and not casts_output:
+        return []
+    micro = MicroBatch(task.batch(0, 1), RngKey(0, 1))
+    with torch.no_grad(), task.around(micro.draw):
+        params = {name: x.to(compute_dtype) for name, x in task.initial().items()}
+        try:
+            loss = task.forward(params, task.buffers(), micro)[0]
+        except RuntimeError as error:
+            if job.precision.compute is None or isinstance(error, SimdistError):
+                raise
+            raise InputError(
+                f"precision.param_dtype: got {scenario.precision.param_dtype!r}, in which the forward pass fails "
+                f"({error}); expected a model that casts its buffers where they meet activations, because FSDP2's "
+                "mixed precision casts only parameters and inputs"
+            ) from error
+    if casts_output and loss.dtype == compute_dtype:
+        name = str(loss.dtype).removeprefix("torch.")
+        return [
+            f"precision.output_dtype: the workload computes its loss in {name}, not {scenario.precision.output_dtype}"
+        ]
+    if loss.dtype.itemsize >= torch.float32.itemsize or task.output_dtype is not None:
+        return []
+    advice = "set precision.output_dtype: float32"
+    if getattr(scenario.workload, "loss", "") is None:
+        advice = "the module should compute it in single precision: cross_entropy(logits.float(), targets)"
+    dtype_name, step = str(loss.dtype).removeprefix("torch."), torch.finfo(loss.dtype).eps
+    return [
+        f"the loss is computed in {dtype_name}, which rounds it in increments of up to {100 * step:.1g} %; {advice}"
+    ]
