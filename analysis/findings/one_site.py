@@ -1,4 +1,4 @@
-"""Plan the synchronous methods of two studies on one site alone, and write each study's ``one_site.csv``.
+"""Plan the synchronous methods of the studies on one site alone, and write each study's ``one_site.csv``.
 
 Usage: ``python -m analysis.findings.one_site``
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import pandas as pd
 
 from analysis.findings.recompute import HERE
-from scenarios import bandwidth_vs_convergence, low_communication
+from scenarios import bandwidth_vs_convergence, low_communication, token_budget_study
 from simdist.runs.estimate.one_site_run import is_exact, plan_one_site
 from simdist.scenario.overrides import override
 
@@ -18,6 +18,7 @@ if __name__ == "__main__":
     for study, sweep in {
         "large": bandwidth_vs_convergence.sweep(),
         "low_communication": low_communication.sweep(),
+        "token_budgets": token_budget_study.study(),
     }.items():
         rows = []
         for method, changes in sweep.methods.items():
