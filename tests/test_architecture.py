@@ -95,7 +95,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "jinja2": ("simdist/results/reporting/html_report.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
     "sklearn": ("simdist/workloads/digits.py", "scenarios/sfprompt.py"),
-    "transformers": ("simdist/workloads/hugging_face.py",),
+    "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
     "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),

@@ -5,6 +5,7 @@ transformers stores or drops unknown keys without a message, so a misspelled key
 
 from __future__ import annotations
 
+import copy
 import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -15,6 +16,8 @@ from simdist.errors import InputError, suggest
 
 #: Keys that select kernels. Every configuration accepts them, although they are not attributes.
 KERNEL_KEYS = ("attn_implementation", "experts_implementation")
+#: Kernels that compute what the default ones do, but need a GPU, a compiler, another package or a download.
+GPU_KERNELS = re.compile(r".*flash_attention_[234]|flex_attention|.+/.*flash.*|deepgemm|sonicmoe")
 #: Keys that a configuration's constructor moves into ``rope_parameters``.
 _ROPE_KEYS = ("rope_theta", "partial_rotary_factor")
 #: Names of the sub-configurations of text models.
@@ -65,6 +68,8 @@ def constructor_keys(config: Any) -> set[str]:
     for key in re.findall(r'getattr\((?:self\.)?config, "(\w+)"', constructor + model):
         if not any(hasattr(part, key) for part in parts):
             keys.add(key)
+    if type(config).__name__ == "DbrxAttentionConfig":  # the model needs it, but the class does not declare it
+        keys.add("rope_theta")
     if config.is_encoder_decoder:
         keys.add("decoder_start_token_id")
     return keys | set(_ROPE_KEYS if hasattr(config, "rope_parameters") else ())
@@ -89,6 +94,35 @@ def per_layer_lists(config: Any, layers: int) -> dict[str, list[str]]:
     """
     lists = {key: vars(config).get(key) for key in ("layer_types", "mlp_layer_types")}
     return {key: value[:layers] for key, value in lists.items() if isinstance(value, list)}
+
+
+def copy_without_gpu_kernels(config: Any) -> Any:
+    """Return a copy of a configuration in which the model's default kernels replace any of :data:`GPU_KERNELS`."""
+    config = copy.deepcopy(config)
+    for part, key, _ in _iter_gpu_kernels(config):
+        setattr(part, f"_{key}", {"": None})  # a mapping leaves the sub-configurations' kernels as they are
+    return config
+
+
+def list_ignored(config: Any, *, trains: bool) -> list[str]:
+    """Return notes on the values of a configuration that do not apply to a plan or, if ``trains``, to a run."""
+    notes = [
+        f"workload.config.{key}: {kernel!r} is simulated but not loaded; the model's default kernel computes the values"
+        for _, key, kernel in (_iter_gpu_kernels(config) if trains else ())
+    ]
+    if any(getattr(part, "quantization_config", None) for part in iter_configs(config)):
+        notes.append(
+            "the model's quantization_config is ignored: memory, bytes and FLOPs are those of unquantized weights in "
+            "the scenario's dtype and precision"
+        )
+    return list(dict.fromkeys(notes))
+
+
+def _iter_gpu_kernels(config: Any) -> Iterator[tuple[Any, str, str]]:
+    for part in iter_configs(config):
+        for key in KERNEL_KEYS:
+            if GPU_KERNELS.fullmatch(kernel := str(getattr(part, f"_{key}", None))):
+                yield part, key, kernel
 
 
 def iter_configs(config: Any) -> Iterator[Any]:

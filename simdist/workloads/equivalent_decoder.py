@@ -31,3 +31,10 @@ def find_equivalent_decoder(workload: Transformers) -> Decoder | None:
         batch=workload.batch,
         corpus=workload.corpus,
     )
+
+
+def find_attention_window(workload: Transformers) -> int | None:
+    """Return the sliding window of a Llama-like model in tokens, or None if it attends to the whole sequence."""
+    config = workload.load_config()
+    window: int | None = config.sliding_window if config.model_type == "mistral" else None
+    return window

@@ -22,6 +22,7 @@ from torch import nn
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.settings import resolve_absolute_path
 from simdist.workloads import config_overrides, config_snapshots
+from simdist.workloads.gpu_kernels.substitution import use_gpu_kernels
 
 #: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
 _CHUNK_CHARS = 1 << 20
@@ -125,10 +126,12 @@ def _check_trainable(name: str, config: Any) -> Any:
         )
     for part in config_overrides.iter_configs(config):
         for key in config_overrides.KERNEL_KEYS:
-            if "/" in (kernel := str(getattr(part, f"_{key}", None))):
+            kernel = str(getattr(part, f"_{key}", None))
+            # For some models, transformers replaces any name that contains "flash" by a kernel from huggingface.co.
+            if ("/" in kernel or "flash" in kernel) and not config_overrides.GPU_KERNELS.fullmatch(kernel):
                 raise InputError(
-                    f"workload.config: got {key} {kernel!r}, which would run code from huggingface.co; expected one "
-                    "that comes with transformers, such as eager"
+                    f"workload.config: got {key} {kernel!r}, which could run code from huggingface.co; expected one "
+                    "that comes with transformers, such as sdpa, flash_attention_2 or grouped_mm"
                 )
     return config
 
@@ -203,7 +206,7 @@ def create_model(name: str, config: Any) -> nn.Module:
     """
     try:
         model: nn.Module = _select_auto_class(config).from_config(
-            copy.deepcopy(config), dtype=torch.float32, trust_remote_code=False
+            config_overrides.copy_without_gpu_kernels(config), dtype=torch.float32, trust_remote_code=False
         )
     except Exception as error:  # model code may raise anything
         raise InputError(
@@ -214,12 +217,9 @@ def create_model(name: str, config: Any) -> nn.Module:
 
 
 def create_meta_model(name: str, config: Any) -> nn.Module:
-    """Create a model on the meta device; see :func:`create_model`."""
+    """Create a model on the meta device, with stand-ins for the kernels of a GPU job; see :func:`create_model`."""
     with torch.device("meta"):
-        model = create_model(name, config)
-    # Forward passes on meta tensors need a KV cache. Drop it from the output; otherwise it would count as live memory.
-    model.register_forward_hook(lambda _, given, output: type(output)(loss=output.loss, logits=output.logits))
-    return model
+        return use_gpu_kernels(create_model(name, config), config)
 
 
 def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
@@ -229,6 +229,7 @@ def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
         InputError: If the weights are missing or unreachable, or their shapes do not match the configuration.
     """
     loading = _select_auto_class(config).from_pretrained
+    config = config_overrides.copy_without_gpu_kernels(config)
     model: nn.Module = _load(loading, name, revision, config=config, dtype=torch.float32)
     return model.train()
 

@@ -50,6 +50,7 @@ class TensorParallelDecoder(Task):
     Args:
         dtype: The dtype in which parameters are stored.
         output_dtype: The dtype of the loss, or None for that of the forward pass.
+        window: The number of keys that a query attends to with fused attention, or None for all.
 
     Raises:
         InputError: If the model cannot be split evenly.
@@ -62,10 +63,11 @@ class TensorParallelDecoder(Task):
         sequence_parallel: bool,
         dtype: torch.dtype,
         output_dtype: torch.dtype | None = None,
+        window: int | None = None,
     ) -> None:
         _check_divisible(settings, size, sequence_parallel)
         self.settings, self.output_dtype = settings, output_dtype
-        self._size, self._dtype = size, dtype
+        self._size, self._dtype, self._window = size, dtype, window
         #: The number of parts into which the residual stream is split.
         self._stream_parts = size if sequence_parallel else 1
         self._stream_shape = settings.batch, settings.context // self._stream_parts, settings.width
@@ -178,7 +180,7 @@ class TensorParallelDecoder(Task):
 
     def _make_block(self, tables: parts.PositionTables) -> Callable[[dict[str, Tensor], Tensor], Tensor]:
         settings = self.settings
-        attend = parts.fused_attention if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
+        attend = self._attend if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
         return partial(
             parts.transformer_block,
             heads=settings.heads // self._size,
@@ -188,6 +190,11 @@ class TensorParallelDecoder(Task):
             gather=self._gather,
             scatter=self._scatter,
         )
+
+    def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        if self._window is not None:
+            k, v = (x[..., : self._window, :] for x in (k, v))
+        return parts.fused_attention(q, k, v)
 
     def _embed(self, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
         x = F.embedding(tokens, params["embed.weight"])

@@ -27,6 +27,7 @@ from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
 from simdist.workloads.flops.matmul import MATMUL_FORMULAS
 from simdist.workloads.flops.operation import Formula, make_operation
 from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
+from simdist.workloads.flops.stand_ins import STAND_IN_FORMULAS
 from simdist.workloads.flops.untraced_ops import UntracedOpsMode, as_written
 from simdist.workloads.flops.zero_flop_ops import is_view, is_zero_flop_op
 
@@ -37,6 +38,7 @@ FORMULAS: dict[str, Formula] = {
     **ATTENTION_FORMULAS,
     **RECURRENT_FORMULAS,
     **LINALG_FORMULAS,
+    **STAND_IN_FORMULAS,
 }
 
 #: Operators that return uninitialized memory.
@@ -152,7 +154,7 @@ class FlopCounter(TorchDispatchMode):
         if name in ("mm", "addmm"):
             self._matmul_counts[owner] += 1
             return self._matmul_counts[owner] % 2 == 1
-        return name.startswith("_scaled_dot_product")
+        return name.removeprefix("simdist::").startswith("_scaled_dot_product")
 
     def _flops(self, func: Any, formula: Formula, args: Any, kwargs: Any, out: Any) -> float:
         op = make_operation(func, args, kwargs, out)

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
+from simdist.workloads.flops.stand_ins import KernelStandIn
 from simdist.workloads.workload import Role
 
 #: Autograd node names, without the suffix ``Backward0``.
@@ -145,7 +146,7 @@ def _multiplies(operand: _Operand) -> bool:
     """Return whether the operand is a factor of a matmul or convolution. Custom autograd functions count as such."""
     kind = _kind(operand.node)
     if isinstance(operand.node, BackwardCFunction):
-        return True
+        return kind != KernelStandIn.__name__  # its parameters are decay rates and biases
     return kind in _MATMULS | _CONVOLUTIONS and operand.place != _BIAS_INPUT.get(kind)
 
 

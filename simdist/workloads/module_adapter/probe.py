@@ -21,8 +21,10 @@ from simdist.errors import InputError, SimdistError
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, match_names
+from simdist.workloads.module_adapter.param_roles import InferredRole, infer_roles
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader, bitwise_equal, is_extension_of
 from simdist.workloads.module_adapter.protocols import ModuleSettings
+from simdist.workloads.module_adapter.shape_copy import ShapeCopy
 from simdist.workloads.rng import RngUsage, generator_checksum
 
 #: Matches a layer index in a parameter name, such as ``.3`` in ``blocks.3.weight``.
@@ -58,6 +60,7 @@ class ProbeResult:
         sometimes_unreached: Names of the parameters that received no gradient from at least one batch.
         generators: Unused random generators owned by the module or the loss, with state checksums, by attribute path.
         batches: The number of batches that represent the module's passes.
+        roles: The role of each module parameter, or None if inferring them takes another pass.
     """
 
     buffers: dict[str, Tensor]
@@ -66,16 +69,22 @@ class ProbeResult:
     sometimes_unreached: frozenset[str]
     generators: dict[str, tuple[Any, int]]
     batches: int = NUM_PROBE_BATCHES
+    roles: dict[str, InferredRole] | None = None
 
 
 def probe_module(
-    task: ProbedTask, values: ModuleStateLoader, start: dict[str, Tensor], settings: ModuleSettings
+    task: ProbedTask,
+    values: ModuleStateLoader,
+    start: dict[str, Tensor],
+    settings: ModuleSettings,
+    shapes: ShapeCopy | None = None,
 ) -> ProbeResult:
     """Probe a module with a few forward and backward passes and one evaluation pass.
 
     Args:
         values: The accessor for the module's parameters and buffers.
         start: The initial parameters by name, with fused ones split.
+        shapes: The copy of a library's model. Such a model skips the passes that look for faults in users' code.
 
     Raises:
         InputError: If the module or the loss raises, keeps state outside buffers, uses its own random generator,
@@ -94,6 +103,9 @@ def probe_module(
     losses, modified = [], list[dict[str, Tensor]]()
     micros = [MicroBatch(task.batch(slot, 1), RngKey(slot, 1)) for slot in range(NUM_PROBE_BATCHES)]
     on_meta, statistics = any(x.is_meta for x in start.values()), _BatchNormWrites()
+    checks_user_code = shapes is None or task.joins
+    static = shapes is not None and shapes.static and _have_equal_shapes(micros)
+    roles = None
     for micro in micros:
         with (
             error_context.on(micro.data),
@@ -101,6 +113,8 @@ def probe_module(
             statistics if on_meta else nullcontext(),
         ):
             loss = task.run(start, carried, micro)
+            if static and not losses and len(trained) == len(start):  # the graph lacks frozen parameters
+                roles = infer_roles(loss, layout.module_params, module)
             loss.backward()
         losses.append(loss.detach())
         grads = values.pop_gradients(start)
@@ -111,6 +125,7 @@ def probe_module(
                 )
         missed -= grads.keys()
         sometimes |= trained - grads.keys()
+        del grads  # as large as the model
         modified.append(_modified_params(values, start))
         after = {key: x.detach().clone() for key, x in module.named_buffers()}
         for key, x in after.items():
@@ -121,7 +136,8 @@ def probe_module(
         changing |= {key for key, x in module.named_buffers() if x in statistics.written}
         carried = after
         # Without values or random draws, batches of equal shapes take the same path, and each pass costs seconds.
-        if on_meta and len(losses) == 1 and not (rng_usage.used or changing) and _are_equal_on_meta(micros):
+        same_path = static or (on_meta and not rng_usage.used and _have_equal_shapes(micros, on_meta=True))
+        if same_path and len(losses) == 1 and not changing:
             break
     if any(original_params.get(key) is not x for key, x in module.named_parameters()):
         raise InputError(
@@ -131,7 +147,7 @@ def probe_module(
     changing |= _check_modified_params(values, modified)
     # Weight averaging shows only after the weights change, and clamping only after they change a lot. Meta tensors have
     # no values to scale.
-    for factor in () if on_meta else (1.01, 10.0):
+    for factor in (1.01, 10.0) if checks_user_code and not on_meta else ():
         scaled = {part: x * factor if layout.is_trainable(part) else x for part, x in start.items()}
         modified = []
         for micro in micros[:2]:
@@ -139,8 +155,9 @@ def probe_module(
                 task.run(scaled, buffers, micro)
             modified.append(_modified_params(values, scaled))
         changing |= _check_modified_params(values, modified)
-    generators = _check_repeatable(task, start, buffers, micros[0], losses[0])
-    _try_eval(task, start, buffers, error_context)
+    generators = _check_repeatable(task, start, buffers, micros[0], losses[0]) if checks_user_code else {}
+    if checks_user_code:
+        _try_eval(task, start, buffers, error_context)
     if task.joins and changing:
         raise InputError(
             f"workload.joins: got true for a module that updates its buffer {min(changing)!r} in every forward pass, "
@@ -149,13 +166,15 @@ def probe_module(
     changing |= {key for pattern in settings.changing for key in match_names(pattern, buffers, "changing", "buffer")}
     missed -= _siblings_of_used(missed, sometimes - missed)
     unreached = _resolve_unreached(missed, start, layout, settings)
-    return ProbeResult(buffers, tuple(sorted(changing)), unreached, frozenset(sometimes), generators, len(losses))
+    return ProbeResult(
+        buffers, tuple(sorted(changing)), unreached, frozenset(sometimes), generators, len(losses), roles
+    )
 
 
-def _are_equal_on_meta(micros: list[MicroBatch]) -> bool:
-    """Return whether the batches consist of meta tensors only, with the same shapes in each batch."""
+def _have_equal_shapes(micros: list[MicroBatch], *, on_meta: bool = False) -> bool:
+    """Return whether the batches have the same shapes and hold only tensors, or only meta tensors if ``on_meta``."""
     leaves = [tree_leaves(micro.data) for micro in micros]
-    if not all(isinstance(x, Tensor) and x.is_meta for batch in leaves for x in batch):
+    if not all(isinstance(x, Tensor) and (x.is_meta or not on_meta) for batch in leaves for x in batch):
         return False
     return len({tuple(x.shape for x in batch) for batch in leaves}) == 1
 
