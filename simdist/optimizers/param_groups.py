@@ -10,8 +10,8 @@ from typing import Any, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.signatures import accept_old_arguments, init_assignment
 from simdist.linalg.meta_tensor_branching import decide
+from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.program import Worker
 from simdist.program.state_serialization import DynamicState
@@ -34,7 +34,6 @@ class ParameterInfo(Protocol):
 WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
 
 
-@accept_old_arguments(init_assignment)
 @dataclass(frozen=True)
 class Assignment:
     """A group of same-shape parameters and the (main or auxiliary) optimizer that updates them.
@@ -71,12 +70,7 @@ class Assignment:
             ).contiguous()
         else:
             stacked = torch.stack(values, dim)
-        dummies = self.stack.count - stacked.shape[dim]
-        if not dummies:
-            return stacked
-        shape = list(stacked.shape)
-        shape[dim] = dummies
-        return torch.cat([stacked, stacked.new_zeros(shape)], dim)
+        return pad_batch(stacked, dim, self.stack.count)
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
         """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compat.legacy_mixins import LegacyLayout, adapt_shards
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_front, stacks
@@ -33,11 +32,13 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
 
 Values = dict[str, Tensor]
+#: Elements from which a padded copy of a gradient costs more than packing it with several calls.
+_LARGE_PARAMETER = 2**20
 #: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
 
 
-class Layout(LegacyLayout):
+class Layout:
     """The sharding of a model's parameters, grouped into FSDP units for communication and stacks for the optimizers.
 
     A stack holds equally shaped parameters in one tensor.
@@ -147,7 +148,7 @@ class Layout(LegacyLayout):
             for piece in unit.pieces:
                 chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
                 local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
-        return adapt_shards(self, local, worker)
+        return local
 
     def stack(self, local: Values) -> list[Tensor]:
         """Stack same-shape shards into zero-padded ``[..., parameters, rows, ...]`` tensors for the optimizers."""
@@ -198,7 +199,12 @@ class Layout(LegacyLayout):
         Args:
             dtype: If given, the buffer is cast to this dtype.
         """
-        shards = self.mesh.shards
+        shards, sizes, first = self.mesh.shards, [p.size for p in buffer], gradients[buffer[0].name]
+        if first.is_cpu and shards * max(sizes) > _LARGE_PARAMETER:
+            out = first.new_empty((*first.shape[: -len(buffer[0].shape)], shards, sum(sizes)), dtype=dtype)
+            for piece, chunks in zip(buffer, out.split(sizes, -1), strict=True):
+                piece.write_chunks(gradients[piece.name], chunks)
+            return out.flatten(-2)
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
 
