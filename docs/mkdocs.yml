@@ -94,6 +94,7 @@ nav:
       - docs/catalogue.md
       - docs/symbols.md
       - docs/models.md
+      - docs/gpu_kernels.md
       - docs/data.md
       - docs/run_folder.md
       - SECURITY.md

@@ -42,7 +42,8 @@ class OperatorCounter(TorchDispatchMode):
 
 def count_operators(model, length):
     with trace_shapes(), OperatorCounter() as counter:
-        model(torch.zeros(1, length, dtype=torch.int64, device="meta"), use_cache=False)
+        tokens = torch.zeros(1, length, dtype=torch.int64, device="meta")
+        model(tokens, attention_mask=tokens, use_cache=False)
     return counter.count
 
 
@@ -154,6 +155,13 @@ def test_layer_without_a_stand_in_is_noted(build, monkeypatch, name, table, devi
     assert word in note
 
 
+def test_run_whose_backward_pass_needs_values_counts_the_reference_code(build, monkeypatch):
+    monkeypatch.setattr("simdist.workloads.flops.stand_ins.KernelStandIn.backward", lambda _, grad: grad.sum().item())
+    task = build("gpt2", "cpu")
+    assert "reference code" in task.notes[0]
+    assert sum(unit.forward_flops for unit in task.units) == 4 * LENGTH * (MODELS["gpt2"][1] + OUTPUT).multiply_adds
+
+
 def test_stand_ins_reach_no_other_thread_or_later_pass():
     config = Transformers(model="mistral", config=MODELS["mistral"][0]).load_config()
     real, meta = hugging_face.create_model("", config), hugging_face.create_meta_model("", config)
@@ -176,6 +184,14 @@ def test_start_up_computes_one_batch(build, monkeypatch):
     monkeypatch.setattr(ModuleTask, "compute_loss", lambda *args: passes.append(1) or compute_loss(*args))
     build("gpt2", "cpu", 8)
     assert len(passes) == 1
+
+
+def test_initial_values_that_share_memory_stay_independent(build):
+    task, name = build("gpt2", "cpu", 8, vocab_size=2**13), "transformer.wte.weight"
+    expected = task.initial()[name].clone()
+    task.initial()[name].zero_()
+    task.module.get_parameter(name).data.zero_()
+    assert torch.equal(task.initial()[name], expected)
 
 
 def test_layers_that_are_dropped_at_random_are_sampled_on_several_batches(build):

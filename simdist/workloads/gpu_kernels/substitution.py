@@ -53,6 +53,8 @@ def _iter_replacements(layers: Sequence[nn.Module], fuses_attention: bool) -> It
 
     # This reads whether the positions restart, which they do not in a batch of unpacked sequences.
     yield vars(masking_utils), "find_packed_sequence_indices", lambda *_: None
+    # Under a tracer, transformers does not read padding masks to look for shortcuts.
+    yield vars(masking_utils), "is_tracing", lambda *_: True
     functions = dict(scans.FUNCTIONS)
     if fuses_attention:
         functions |= attention.FUNCTIONS

@@ -61,6 +61,13 @@ class ModuleStateLoader:
             for name in buffers.keys() - params.keys():
                 self._put_buffer(name, buffers[name])
 
+    def copy_values(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies of parameter values, of which large ones may share their memory until either side changes."""
+        return {
+            name: torch._lazy_clone(x) if self._may_share and _can_share(x, x) and x.is_contiguous() else x.clone()
+            for name, x in values.items()
+        }
+
     def cast_params(self, dtype: torch.dtype) -> None:
         """Cast all parameters of the module, for a pass that loads only some of them."""
         for param in self.layout.module_params.values():

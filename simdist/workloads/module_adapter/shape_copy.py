@@ -31,12 +31,26 @@ class ShapeCopy(NamedTuple):
     static: bool
 
     def measure_units(
-        self, losses: Sequence[Callable[[Callable[..., Any]], Tensor]], specs: Sequence[ParamSpec], names: Sequence[str]
+        self,
+        losses: Sequence[Callable[[Callable[..., Any]], Tensor]],
+        specs: Sequence[ParamSpec],
+        names: Sequence[str],
+        measure_original: Callable[[], MeasuredUnits],
     ) -> MeasuredUnits:
-        """Count FLOPs as :func:`~.fsdp_units.measure_units` does, but pass each loss a function that calls the copy."""
+        """Count the FLOPs of the copy, as :func:`~.fsdp_units.measure_units` does.
+
+        Args:
+            losses: Functions that each return the loss of one batch, given a function that calls the model.
+            measure_original: Counts on the model itself, in case its loss or backward pass needs values.
+        """
         params = dict(self.module.named_parameters())
-        with trace_shapes():
-            return measure_units(self.module, [partial(loss, self._call) for loss in losses], params, specs, names)
+        try:
+            with trace_shapes():
+                return measure_units(self.module, [partial(loss, self._call) for loss in losses], params, specs, names)
+        except Exception as error:  # a model that reads tensor values may raise anything
+            note = describe_failure(error)
+        measured = measure_original()
+        return measured._replace(notes=(*measured.notes, note))
 
     def _call(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module with the shapes of the arguments."""
