@@ -37,7 +37,7 @@ def sweep() -> Sweep:
     methods = {
         "1F1B": {},
         "1F1B, int8 activations": {"wire.activations": "int8", "wire.activation_grads": "int8"},
-        "subspace, rank 12 of 48": {"schedule": Subspace(rank=12), "optimizer.lr": 1e-2},
+        "subspace, rank 12 of 48": {"schedule": Subspace(rank=12)},
         # The paper's b1 = 0.99 and delay of 10 suit runs of many thousand steps.
         "AsyncMesh": {"schedule": AsyncMesh(delay=2), "optimizer": NAdam(lr=1e-2, betas=(0.9, 0.999))},
     }
