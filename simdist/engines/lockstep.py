@@ -312,4 +312,6 @@ def to_python_scalar(value: Any) -> Any:
     """
     if not isinstance(value, Tensor):
         return value
-    return None if value.is_meta else float(value.detach().double().mean())
+    if value.is_meta:
+        return None
+    return float(value.detach().double().mean() if value.ndim else value.item())

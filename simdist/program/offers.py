@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from simdist.program.requests import Offer
-from simdist.program.suspend import issue_offer
+from simdist.program.requests import Compute, Offer
+from simdist.program.suspend import issue_offer, issue_wave
 
 if TYPE_CHECKING:
     from simdist.program.objective import Objective, Params
@@ -37,6 +37,37 @@ class GradientCall(Offer):
     objective: Objective
     params: Params
     buffers: Params
+
+
+@dataclass(frozen=True, eq=False)
+class StepCall(GradientCall):
+    """The step ``train(worker, state, step)`` of a replica with one worker, whose only pass is that of ``objective``.
+
+    Scalar tensors in ``state`` must be equal on all workers that offer the same step. A worker offers at most one.
+    """
+
+    train: Callable[..., Coroutine[Any, Any, Any]]
+    state: Any
+    step: int
+    seed: int
+
+
+class StepResult(NamedTuple):
+    """What the ``train`` of a :class:`StepCall` returned, and the computations that it requested."""
+
+    state: Any
+    report: dict[str, Any]
+    waves: Sequence[tuple[Compute, ...]]
+
+
+async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
+    """Return the state and report of a step that the engine ran with other workers', or None if it declines."""
+    if (answer := await issue_offer(call)) is None:
+        return None
+    state, report, waves = answer[0]
+    for wave in waves:
+        await issue_wave(wave)
+    return state, dict(report)
 
 
 def uniform(function: AsyncFn) -> AsyncFn:

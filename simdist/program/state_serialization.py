@@ -36,7 +36,7 @@ class DynamicState(dict[str, Any]):
 def to_plain(state: Any) -> PlainData:
     """Convert a state to plain data: named tuples become dicts and tuples become lists.
 
-    Tensors are detached but not copied, since optimizers never modify state in place. The exceptions are views of a
+    Tensors are detached but not copied, so serialize them before the next step. The exceptions are views of a
     larger storage and expanded tensors: ``torch.save`` would write the whole storage, or lose the expansion.
 
     Raises:

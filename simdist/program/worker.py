@@ -218,9 +218,12 @@ class Worker:
         The other axis gets size one, so its collectives are no-ops: ``within("shards")`` is a replica that trains
         independently. ``mesh.workers`` still spans all workers, for diagnostics.
         """
-        collapsed = replace(self.mesh.shards if axis == "replicas" else self.mesh.replicas, size=1, index=0)
-        mesh = replace(self.mesh, shards=collapsed) if axis == "replicas" else replace(self.mesh, replicas=collapsed)
-        return replace(self, mesh=mesh)
+        mesh = self.mesh
+        other = mesh.shards if axis == "replicas" else mesh.replicas
+        collapsed = Axis(other.name, 1, 0, other.take, other.label)
+        replicas, shards = (mesh.replicas, collapsed) if axis == "replicas" else (collapsed, mesh.shards)
+        rest = self.seed, self.ops, self.observations, self.measures, self.dealer, self.peers, self.pipeline
+        return Worker(self.index, self.count, Mesh(replicas, shards, mesh.workers, mesh.stages), *rest)
 
     def among(self, replicas: Sequence[int]) -> Worker:
         """Return a copy whose ``mesh.replicas`` and ``mesh.workers`` span only a subgroup of the replicas.

@@ -188,7 +188,7 @@ def test_sides_of_a_case_are_unique_and_described() -> None:
 def test_unavailable_case_has_a_reason() -> None:
     if not torch.cuda.is_available():
         assert "needs a GPU" in str(all_cases(FULL)["gpu"].missing)
-    assert "--make-flower" in str(all_cases(QUICK)["federated"].missing) or FULL.flower_python.exists()
+    assert "--make-flower" in all_cases(QUICK)["federated"].says or FULL.flower_python.exists()
 
 
 def test_flower_side_uses_the_same_constants() -> None:

@@ -46,7 +46,7 @@ class SavedWorker(NamedTuple):
         since: The results of the requests issued since that step, one tuple per suspension of the worker.
         sent: Total number of messages that the worker has sent.
         gradients: For each forward and backward pass since that step, its result as plain data if it was batched with
-            those of other workers, and otherwise None.
+            those of other workers, and otherwise None. A batched whole step has its state, report and requests here.
         offering: Whether the worker waits for a further such pass.
     """
 

@@ -9,13 +9,14 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from simdist.engines.cohort.gradients import ChunkSizer, WorkerGradients
+from simdist.engines.event.stacked_steps import run_steps
 from simdist.engines.forward_backward import BackwardResult
 from simdist.program import MeshShape
-from simdist.program.offers import GradientCall
+from simdist.program.offers import GradientCall, StepCall, StepResult
 
 
 class GradientBatcher:
-    """Computes the gradients that workers have offered, a chunk of workers at a time.
+    """Computes the gradients or whole steps that workers have offered, a chunk of workers at a time.
 
     Args:
         chunk: Number of workers in a pass, or None to derive it from a memory budget.
@@ -29,7 +30,7 @@ class GradientBatcher:
         """Return whether a pass can be vectorized with those of other workers."""
         return call.objective.vectorises and not call.buffers
 
-    def compute(self, calls: Mapping[int, GradientCall]) -> Iterator[tuple[int, BackwardResult | None]]:
+    def compute(self, calls: Mapping[int, GradientCall]) -> Iterator[tuple[int, BackwardResult | StepResult | None]]:
         """Yield each worker with its gradients, or with None if it is best left to compute them itself.
 
         The next chunk is computed only when its first result is needed. The chunks depend only on ``calls``.
@@ -55,8 +56,10 @@ class GradientBatcher:
         return self._sizes.vmap_chunk_size(activations, call.params)
 
     @staticmethod
-    def _compute_chunk(chunk: list[tuple[int, GradientCall]]) -> list[tuple[int, BackwardResult]]:
+    def _compute_chunk(chunk: list[tuple[int, GradientCall]]) -> list[tuple[int, BackwardResult | StepResult]]:
         first, batches = chunk[0][1], [call.objective.batches(worker) for worker, call in chunk]
+        if steps := {worker: call for worker, call in chunk if isinstance(call, StepCall)}:
+            return list(zip(steps, run_steps(list(steps.values()), batches), strict=True))
         params = {name: torch.stack([call.params[name] for _, call in chunk]).unsqueeze(1) for name in first.params}
         objective = replace(first.objective, batches=batches.__getitem__)
         work = WorkerGradients(MeshShape(len(chunk), 1), objective, params, {}, ChunkSizer(len(chunk)))
@@ -72,4 +75,5 @@ def _signature(call: GradientCall, worker: int) -> Hashable:
     objective = call.objective
     params = tuple((name, x.shape, x.dtype) for name, x in call.params.items())
     data = tuple(tuple((x.shape, x.dtype) for x in tree_leaves(micro.data)) for micro in objective.batches(worker))
-    return objective.run, objective.count, objective.trained, objective.accumulation_dtype, params, data
+    step = (call.train, call.step) if isinstance(call, StepCall) else None
+    return step, objective.run, objective.count, objective.trained, objective.accumulation_dtype, params, data

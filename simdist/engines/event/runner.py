@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import torch
@@ -18,9 +18,11 @@ from simdist.engines.inline import EagerGradients
 from simdist.engines.lockstep import to_python_scalar
 from simdist.errors import ProgramError, SimdistError, trap_exit
 from simdist.program import Worker
+from simdist.program.offers import StepCall, StepResult
 from simdist.program.program import Program
-from simdist.program.requests import Offer, Wave
+from simdist.program.requests import Compute, Offer, Wave
 from simdist.program.state_serialization import CPU, copy_containers, from_plain, iter_tensors, to_plain
+from simdist.program.transfer_labels import Label
 
 #: Returns the answer to an offer, or None to decline it.
 OfferHandler = Callable[[Any], "tuple[Any] | None"]
@@ -72,7 +74,7 @@ class WorkerRunner:
         self._versions: list[int] = []
         self._step = 0
         self._since: list[tuple[Any, ...]] = []
-        self._gradients: list[BackwardResult | None] = []
+        self._gradients: list[BackwardResult | StepResult | None] = []
         self.sent = 0
         self.reports: list[StepMetrics] = []
         self.wave: Wave = ()
@@ -100,11 +102,15 @@ class WorkerRunner:
             self._since.append(answers)
         self.send(answers if self._started else None)
 
-    def answer_gradients(self, result: BackwardResult | None) -> None:
+    def answer_gradients(self, result: BackwardResult | StepResult | None) -> None:
         """Resume the coroutine with the gradients that it offered, or with None to let it compute them itself."""
-        self._gradients.append(result)
-        # The program clears the dict of gradients once it has packed them.
-        self.send(None if result is None else (EagerGradients(result._replace(gradients=dict(result.gradients))),))
+        if result is not None or not isinstance(self.offer, StepCall):  # a declined step goes on to offer its pass
+            self._gradients.append(result)
+        if isinstance(result, BackwardResult):
+            # The program clears the dict of gradients once it has packed them.
+            self.send((EagerGradients(result._replace(gradients=dict(result.gradients))),))
+        else:
+            self.send(result and (result,))
 
     def send(self, answer: tuple[Any, ...] | None) -> None:
         """Resume the coroutine without recording ``answer`` for checkpoints."""
@@ -132,7 +138,7 @@ class WorkerRunner:
         """
         if any(x._version != version for x, version in zip(iter_tensors(self.state), self._versions, strict=False)):
             raise ProgramError("a step modified its state in place; expected new tensors: write x + y, not x += y")
-        gradients = [None if result is None else to_plain(result) for result in self._gradients]
+        gradients = [_save_result(result) for result in self._gradients]
         state, offering = to_plain(self.state), self.offer is not None
         return SavedWorker(self.index, self._step, state, self._since, self.sent, gradients, offering)
 
@@ -145,10 +151,27 @@ class WorkerRunner:
             self.advance(answers)
             while self.offer is not None and (gradients or not saved.offering or number < len(saved.since)):
                 # The rounding of batched gradients depends on the batch, so they cannot be computed again.
-                result = gradients.pop() if gradients else None
-                self.answer_gradients(None if result is None else BackwardResult(**result))
+                self.answer_gradients(_pop_result(gradients, self.offer))
         self.sent = saved.sent
         self.worker.observations.clear()
+
+
+def _save_result(result: BackwardResult | StepResult | None) -> Any:
+    if not isinstance(result, StepResult):
+        return result and to_plain(result)
+    waves = [[asdict(request) for request in wave] for wave in result.waves]
+    return {"state": to_plain(result.state), "report": result.report, "waves": waves}
+
+
+def _pop_result(saved: list[Any], offer: Offer) -> BackwardResult | StepResult | None:
+    """Take the answer to ``offer`` from the end of ``saved``, which has no entry for a declined step."""
+    if not isinstance(offer, StepCall):
+        return BackwardResult(**result) if saved and (result := saved.pop()) else None
+    if not (saved and saved[-1] and "waves" in saved[-1]):
+        return None
+    result = saved.pop()
+    waves = [tuple(Compute(**{**one, "label": Label(**one["label"])}) for one in wave) for wave in result["waves"]]
+    return StepResult(from_plain(offer.state, result["state"]), result["report"], waves)
 
 
 def wrap_worker_error(worker: int, error: Exception) -> ProgramError:

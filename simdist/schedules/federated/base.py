@@ -16,7 +16,7 @@ import torch
 from pydantic import Field, field_validator
 
 from simdist.errors import InputError
-from simdist.optimizers import SGD
+from simdist.optimizers import SGD, AdamW
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
@@ -25,6 +25,7 @@ from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import MeshShape, Worker
+from simdist.program.offers import StepCall, offer_step
 from simdist.program.program import Report
 from simdist.program.state_serialization import DynamicState, count_bytes
 from simdist.schedules.base_program import ReplicaProgram
@@ -196,10 +197,16 @@ class FederatedProgram(ReplicaProgram, ABC):
             pieces = tuple(Piece(name, tuple(x.shape), len(x), synced=True) for name, x in control.items())
         self.control_download = TensorChannel(pieces, "control_pull", "statistics")
         self.control_upload = TensorChannel(pieces, "control_push", "statistics")
+        # An override may call ``train`` twice in a step, or with step counters of its own.
+        self._stacks_steps = type(self).train is FederatedProgram.train and _is_plain_step(self.replica.job)
 
     async def train(self, worker: Worker, state: ClientState, step: int) -> tuple[ClientState, Report]:
         """Run one local step of the slot's client. ``worker`` communicates only within its replica."""
-        trained, report = await self.replica.train(worker, state.trained, step, data_shard=state.client)
+        job, old, result = self.replica.job, state.trained, None
+        if self._stacks_steps and worker.ops.offers_gradients and not job.measures(step):
+            inputs = job.objective(step, job.rounds[0], state.client), self.replica.local(old, old.params), {}
+            result = await offer_step(StepCall(*inputs, self.replica.train, old, step, worker.seed))
+        trained, report = result or await self.replica.train(worker, old, step, data_shard=state.client)
         return state._replace(trained=trained), report
 
     async def finish_round(self, worker: Worker, state: ClientState, change: Values) -> ClientResult:
@@ -318,6 +325,15 @@ class FederatedProgram(ReplicaProgram, ABC):
         if isinstance(state, ServerState):  # a real server does not hold the clients' memories
             return self.outer.held(worker, state.outer)
         return {**self.replica.held(worker, state.trained), "outer": float(count_bytes(state[1:]))}
+
+
+def _is_plain_step(job: Job) -> bool:
+    """Return whether a client's step is one vectorizable pass and an update whose only scalar state counts steps."""
+    task = job.task
+    extras = job.transforms or job.attack or job.shard_dims or job.precision.compute or task.skips or task.buffers()
+    return (
+        task.vectorises and job.mesh.workers == len(job.rounds) == 1 and type(job.rule) in (SGD, AdamW) and not extras
+    )
 
 
 def _zeros(like: Values, needed: bool) -> Values:

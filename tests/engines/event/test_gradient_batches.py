@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from simdist.engines.event import gradient_batches
 from simdist.engines.event.gradient_batches import GradientBatcher
 from simdist.results.io.run_reader import read_run
 from simdist.runs.resume import resume
@@ -105,3 +106,31 @@ def test_workers_of_a_process_draw_the_initial_parameters_once(tmp_path, monkeyp
     monkeypatch.setattr(TeacherTask, "initial", lambda task: draws.append(task) or initial(task))
     train(tmp_path, {"name": "inline"}, schedule={"name": schedule}, steps=1)
     assert 0 < len(draws) < 8
+
+
+FEDERATED = {
+    "steps": 4,
+    "mesh": {"replicas": 5},
+    "schedule": {"name": "fedavg", "every": 2, "clients": 7},
+    "checkpoint": {"every": 1, "keep": 9},
+}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    "changes", [{}, {"optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9}, "accumulate": 2, "clip_grad_norm": 0.1}]
+)
+def test_clients_take_whole_steps_together_and_resume_on_either_engine(tmp_path, monkeypatch, changes):
+    sizes, run_steps = [], gradient_batches.run_steps
+    monkeypatch.setattr(gradient_batches, "run_steps", lambda *args: sizes.append(len(args[0])) or run_steps(*args))
+    inline = train(tmp_path / "inline", {"name": "inline"}, **FEDERATED, **changes)
+    whole = train(tmp_path / "whole", STACKED, **FEDERATED, **changes)
+    assert sizes == [3] * 4
+    assert_close(whole, inline)
+    for step in (1, 2, 3):
+        resume(cut := cut_after(whole, tmp_path / f"same{step}", step), {}, progress=False)
+        assert read_run(cut).summary["params_sha256"] == read_run(whole).summary["params_sha256"]
+        for source, engine in ((whole, "inline"), (inline, "stacked")):
+            cut = cut_after(source, tmp_path / f"{engine}{step}", step)
+            resume(cut, {"engine.name": engine, "engine.chunk": None}, progress=False)
+            assert_close(cut, whole)
