@@ -133,7 +133,8 @@ class Codec(Settings, ABC):
             slices: Whether ``x`` contains slices of one message, in which case :meth:`encode_slices` is called.
         """
         inner = x.dtype if self.lossless(x.dtype) else torch.promote_types(x.dtype, torch.float32)
-        payload = (self.encode_slices if slices else self.encode)(x.to(inner), _move_noise(noise, x.device))
+        encode = self.encode_slices if slices else self.encode
+        payload = self._reuse_shapes((slices,), (x,), lambda: encode(x.to(inner), _move_noise(noise, x.device)))
         if not self.pointwise:
             self._check_payload_size(payload, x)
         return payload
@@ -163,7 +164,24 @@ class Codec(Settings, ABC):
         inner = dtype if self.lossless(dtype) else torch.promote_types(dtype, torch.float32)
         if payload:
             noise = _move_noise(noise, payload[0].device)
-        return self.decode(payload, length, inner, noise).to(dtype)
+        (decoded,) = self._reuse_shapes((length, dtype), payload, lambda: (self.decode(payload, length, inner, noise),))
+        return decoded.to(dtype)
+
+    @cached_property
+    def _meta_outputs(self) -> dict[object, list[tuple[torch.Size, torch.dtype]]]:
+        return {}
+
+    def _reuse_shapes(self, options: object, inputs: Payload, call: Callable[[], Payload]) -> Payload:
+        """Return ``call()``. Meta inputs are coded once for each shape, which a plan repeats in every layer."""
+        if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
+            return call()
+        key = options, *((x.shape, x.dtype) for x in inputs)
+        if (known := self._meta_outputs.get(key)) is not None:
+            return tuple(torch.empty(shape, dtype=dtype, device="meta") for shape, dtype in known)
+        outputs = call()
+        if isinstance(outputs, tuple) and all(isinstance(x, Tensor) and x.is_meta for x in outputs):
+            self._meta_outputs[key] = [(x.shape, x.dtype) for x in outputs]
+        return outputs
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         """Return the compute cost of encoding. The default is one kernel that reads the input and writes the payload.

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -36,6 +37,8 @@ from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScat
 from simdist.program.worker import PackFn, UsageHint
 
 META = torch.device("meta")
+
+T = TypeVar("T")
 
 
 class MetaGradients:
@@ -63,6 +66,17 @@ class MetaOps(SingleWorkerOps):
 
     def __init__(self, index: int = 0) -> None:
         self._index = index
+        self._shared: dict[object, tuple[object, Any]] = {}
+
+    def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
+        """Reuse the read-only result of a ``partial`` with the same arguments, as when a unit is gathered again."""
+        if not isinstance(function, partial) or function.keywords or not x.is_meta:
+            return function(x)
+        key = function.func, *map(id, function.args), x.shape, x.dtype
+        if key not in self._shared:
+            self._shared[key] = function, function(x)  # the function keeps the arguments' identities in use
+        result: T = self._shared[key][1]
+        return result
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self._index)
@@ -94,6 +108,7 @@ class MetaResolver(Resolver):
         self._wiring = wiring
         # A dry run needs only the first phase of each collective, which encodes the local input.
         self._groups = LocalGroups(mesh, range(1), [range(mesh.workers)], 0)
+        self._gathers: dict[object, Sequence[CollectiveOp]] = {}
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
@@ -109,6 +124,15 @@ class MetaResolver(Resolver):
         return [tuple(answers)], group_by_phase(ops)
 
     def _descriptors(self, request: Collective) -> Sequence[CollectiveOp]:
+        if not isinstance(request, AllGather) or request.label.purpose != "param_gather":
+            return self._encode(request)
+        # Every pass of every micro-batch gathers the same parameters.
+        key = request.label, request.axis.name, request.dim, request.tensor.shape, request.tensor.dtype
+        if key not in self._gathers:
+            self._gathers[key] = self._encode(request)
+        return self._gathers[key]
+
+    def _encode(self, request: Collective) -> Sequence[CollectiveOp]:
         coder = self._wiring.coder(request, self.step)
         if isinstance(request, AllToAll):
             # Encode all slices at once. AllToAllPart would create a payload for each of possibly thousands of ranks.
@@ -152,25 +176,31 @@ class MetaRandomMode(TorchFunctionMode):
         read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shapes: MetaShapeCache | None = None) -> None:
         super().__init__()
         self.read = False
-        self._shapes = MetaShapeCache()
+        self._shapes = shapes or MetaShapeCache()
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         self.read |= func in VALUE_READS
-        options = dict(kwargs or {})
+        if not kwargs:
+            return func(*args) if func in self._shapes.bypassed else self._shapes.call(func, args, {})
+        options = dict(kwargs)
         if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
             options["device"] = META
         return self._shapes.call(func, args, options)
 
 
 @contextmanager
-def meta_random_mode() -> Iterator[MetaRandomMode]:
-    """Make ``simdist.program.random`` and codec noise return meta tensors within the context."""
-    with MetaRandomMode() as mode:
+def meta_random_mode(shapes: MetaShapeCache | None = None) -> Iterator[MetaRandomMode]:
+    """Make ``simdist.program.random`` and codec noise return meta tensors within the context.
+
+    Args:
+        shapes: The cache of earlier dry runs, if any.
+    """
+    with MetaRandomMode(shapes) as mode:
         yield mode
 
 

@@ -47,11 +47,11 @@ class MetaShapeCache:
         #: The result's type and tensors, by function and arguments.
         self._results: dict[Hashable, tuple[type, tuple[_Output, ...]]] = {}
         #: Functions that have returned something else for meta tensors, such as a view or a shape. These are cheap.
-        self._bypassed: set[Callable[..., Any]] = set()
+        self.bypassed: set[Callable[..., Any]] = set()
 
     def call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return ``func(*args, **kwargs)``."""
-        if func in self._bypassed or "out" in kwargs or torch._C._len_torch_dispatch_stack():
+        if func in self.bypassed or "out" in kwargs or torch._C._len_torch_dispatch_stack():
             return func(*args, **kwargs)
         inputs: list[Tensor] = []
         try:
@@ -69,7 +69,7 @@ class MetaShapeCache:
             if _are_new(tensors, inputs):
                 self._results[key] = type(result), tuple(_Output(x.shape, x.stride(), x.dtype) for x in tensors)
             elif inputs:
-                self._bypassed.add(func)
+                self.bypassed.add(func)
         return result
 
 

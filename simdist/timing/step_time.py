@@ -26,7 +26,7 @@ from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.background import DetachedGraph, InFlight, detach_transfers, simulate_with_background
-from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes
+from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes, are_replicas_independent
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
@@ -51,8 +51,6 @@ class StepTiming:
         finish: time at which each worker finishes.
         advance: time at which the first worker finishes, which is the start of the next step.
         lag_after: each worker's delay relative to ``advance`` (zero or more).
-        waves: each operation's earliest start and latest end over all workers, nested like the step: one tuple per set
-            of operations issued together.
         compute_seconds: compute time, averaged over workers, excluding the kernels of collectives.
         hidden_comm_seconds: compute time that overlapped with the worker's communication, averaged over workers.
         graph: the step's task graph.
@@ -64,13 +62,24 @@ class StepTiming:
     finish: tuple[float, ...]
     advance: float
     lag_after: tuple[float, ...]
-    waves: tuple[tuple[Interval, ...], ...]
     compute_seconds: float
     hidden_comm_seconds: float
     graph: StepGraph
     begin: Floats
     end: Floats
     in_flight: tuple[InFlight, ...] = ()
+
+    @cached_property
+    def waves(self) -> tuple[tuple[Interval, ...], ...]:
+        """Each operation's earliest start and latest end over all workers, nested like the step's waves."""
+        waves: list[list[Interval]] = [[(math.inf, -math.inf)] * len(ops) for ops in self.graph.step]
+        begins, ends = (times[:, :1] if is_uniform(times) else times for times in (self.begin, self.end))
+        spans = zip(self.graph.tasks, begins.min(axis=1).tolist(), ends.max(axis=1).tolist(), strict=True)
+        for task, start, end in spans:
+            for wave, item in task.places:
+                before = waves[wave][item]
+                waves[wave][item] = (min(before[0], start), max(before[1], end))
+        return tuple(map(tuple, waves))
 
 
 @dataclass(frozen=True, eq=False)
@@ -132,6 +141,8 @@ class StepSimulator:
         self._last: tuple[StepOps, _PreparedStep] | None = None
         self._timings: dict[tuple[object, ...], StepTiming] = {}
         self._cached_elements = 0
+        self._replica_size = network.workers // mesh[0]
+        self._independent: dict[_PreparedStep, bool] = {}
 
     @property
     def is_stationary(self) -> bool:
@@ -169,6 +180,13 @@ class StepSimulator:
         prepared = self._look_up(step)
         key = (id(prepared), lag, slowness, clock if self.network.varies else None, in_flight)
         timing = self._timings.get(key)
+        if timing is None and any(lag) and not in_flight and self._has_independent_replicas(prepared):
+            # Unequal replicas drift apart between synchronizations, but each repeats its own step.
+            delays = np.reshape(lag, (-1, self._replica_size)).min(axis=1).repeat(self._replica_size)
+            if longest := float(delays.max()):
+                within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
+                timing = _delay_workers(self.simulate(step, within, number, clock), delays)
+                self._cache_timing(key, timing)
         if timing is None:
             timing = self._price(prepared, np.array(lag), slowness, clock, in_flight)
             self._cache_timing(key, timing)
@@ -181,6 +199,14 @@ class StepSimulator:
         prepared = self._look_up(step)
         seconds = prepared.costs.scale_durations(self._compute.slowness_at_step(number))
         FlowReplay(prepared.detached.graph, self.network, self.planner, seconds, np.array(lag), clock, watch).run()
+
+    def _has_independent_replicas(self, prepared: _PreparedStep) -> bool:
+        if self._exact or not self.is_stationary or prepared.detached.transfers:
+            return False
+        if prepared not in self._independent:
+            graph = prepared.costs.graph
+            self._independent[prepared] = are_replicas_independent(graph, self._times, self._replica_size)
+        return self._independent[prepared]
 
     def _look_up(self, step: StepOps) -> _PreparedStep:
         # Hashing a step is expensive, and consecutive steps are usually the same object.
@@ -246,10 +272,10 @@ class StepSimulator:
         return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
 
     def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
-        self._cached_elements += 2 * timing.begin.size + len(timing.waves)
+        self._cached_elements += 2 * timing.begin.size + len(timing.graph.step)
         while self._timings and self._cached_elements > self._MAX_CACHED:
             oldest = self._timings.pop(next(iter(self._timings)))
-            self._cached_elements -= 2 * oldest.begin.size + len(oldest.waves)
+            self._cached_elements -= 2 * oldest.begin.size + len(oldest.graph.step)
         self._timings[key] = timing
 
 
@@ -257,17 +283,10 @@ def _summarize(
     graph: StepGraph, times: TaskTimes, kernels: float, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
     """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
-    waves: list[list[Interval]] = [[(math.inf, -math.inf)] * len(ops) for ops in graph.step]
     begin_times, end_times, finish = times.begin, times.end, times.finish
     if all(map(is_uniform, (begin_times, end_times, earlier_begin, earlier_end))):  # one worker represents all
         begin_times, end_times = begin_times[:, :1], end_times[:, :1]
         earlier_begin, earlier_end = earlier_begin[:, :1], earlier_end[:, :1]
-    if graph.tasks:
-        starts, ends = begin_times.min(axis=1).tolist(), end_times.max(axis=1).tolist()
-        for task, start, end in zip(graph.tasks, starts, ends, strict=True):
-            for wave, item in task.places:
-                before = waves[wave][item]
-                waves[wave][item] = (min(before[0], start), max(before[1], end))
     duration, advance = float(finish.max()), float(finish.min())
     computes = np.array([task.computes for task in graph.tasks], dtype=bool)
     communicates = np.array(
@@ -286,13 +305,21 @@ def _summarize(
         finish=tuple(finish.tolist()),
         advance=advance,
         lag_after=tuple(_round_lag(end - advance, duration) for end in finish.tolist()),
-        waves=tuple(tuple(items) for items in waves),
         compute_seconds=_mean(busy),
         hidden_comm_seconds=_mean(np.where(hidden > TIME_RTOL * duration, hidden, 0.0)),
         graph=graph,
         begin=times.begin,
         end=times.end,
     )
+
+
+def _delay_workers(timing: StepTiming, delays: Floats) -> StepTiming:
+    """Return the times of a step in which each worker does everything later by its entry of ``delays``."""
+    finish = tuple((np.array(timing.finish) + delays).tolist())
+    duration, advance = max(finish), min(finish)
+    lag = tuple(_round_lag(end - advance, duration) for end in finish)
+    begin, end = timing.begin + delays, timing.end + delays
+    return replace(timing, duration=duration, finish=finish, advance=advance, lag_after=lag, begin=begin, end=end)
 
 
 def _busy_seconds(begin: Floats, end: Floats) -> Floats:

@@ -37,6 +37,7 @@ _DISPLAY_NAMES = {
     "lion": "Lion",
     "nadam": "NAdam",
     "majority_vote": "majority vote",
+    "muloco": "MuLoCo",
     "muon": "Muon",
     "muon_bp": "MuonBP",
     "normuon": "NorMuon",
@@ -49,6 +50,7 @@ _DISPLAY_NAMES = {
     "sgd": "SGD",
     "signum": "Signum",
     "sparseloco": "SparseLoCo",
+    "streaming_diloco": "Streaming DiLoCo",
     "swan": "SWAN",
     "topk": "top-k",
 }

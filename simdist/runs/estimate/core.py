@@ -12,7 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
@@ -21,11 +21,12 @@ from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
 from simdist.machine.gc_control import disable_full_gc
+from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
-from simdist.runs.estimate.memory import PeakMemory, estimate_memory, estimate_stage_memory
+from simdist.runs.estimate.memory import FootprintFn, PeakMemory, estimate_memory, estimate_stage_memory
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
 from simdist.runs.estimate.step_range import estimate_step_range
 from simdist.runs.estimate.steps import (
@@ -245,10 +246,29 @@ class RunEstimate:
 
 
 class SimulatorCache:
-    """The step-time model of the latest estimate, reused with its routes and durations if the next one can share it."""
+    """Work that estimates share: their models, shape computations, and the latest step-time model."""
 
     def __init__(self) -> None:
+        self.shapes = MetaShapeCache()
         self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
+        self._models: list[tuple[object, Task, FootprintFn]] = []
+
+    def get_task(self, scenario: Scenario) -> Task:
+        """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
+        if scenario.mesh.tensor > 1:  # a worker's part depends on further settings
+            return build_meta_task(scenario)
+        settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype
+        for known, task, _ in self._models:
+            if known == settings:
+                _check_plannable(scenario)
+                return task
+        task = build_meta_task(scenario)
+        self._models.append((settings, task, cache(task.footprints)))
+        return task
+
+    def get_footprints(self, task: Task) -> FootprintFn:
+        """Return ``task.footprints``, cached if the task comes from :meth:`get_task`."""
+        return next((measure for _, known, measure in self._models if known is task), task.footprints)
 
     def get(self, scenario: Scenario) -> StepSimulator:
         """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
@@ -268,22 +288,27 @@ def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEst
     Raises:
         InputError: if the scenario is invalid or cannot be estimated from shapes alone.
     """
-    return plan_task(scenario, build_meta_task(scenario), simulators)
+    simulators = simulators or SimulatorCache()
+    return plan_task(scenario, simulators.get_task(scenario), simulators)
 
 
 def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Return :func:`plan` of a scenario, given its model from :func:`build_meta_task`."""
-    simulator = (simulators or SimulatorCache()).get(scenario) if scenario.lockstep else None
+    simulators = simulators or SimulatorCache()
+    measure = simulators.get_footprints(task)
+    simulator = simulators.get(scenario) if scenario.lockstep else None
     job = build_planned_job(scenario, task, network_built=simulator is not None)
     recording, ops, times, ledger, passes, held, slow_link_bytes, notes = (
-        estimate_uniform_steps(scenario, job, simulator) if simulator else estimate_per_worker_steps(scenario, job)
+        estimate_uniform_steps(scenario, job, simulator, simulators.shapes)
+        if simulator
+        else estimate_per_worker_steps(scenario, job)
     )
     if job.stages:
-        stage, memory = estimate_stage_memory(scenario, job, held, ops)
+        stage, memory = estimate_stage_memory(scenario, measure, job, held, ops)
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
     else:
-        memory = estimate_memory(scenario, task, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+        memory = estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task is only one worker's part
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
@@ -319,11 +344,11 @@ def _list_largest_parameters(unit: Unit) -> tuple[str, ...]:
 def estimate_step_seconds(scenario: Scenario, simulators: SimulatorCache | None = None) -> float:
     """Return ``plan(scenario).step_seconds``, without estimating bytes or memory if the schedule is in lockstep."""
     if not scenario.lockstep:
-        return plan(scenario).step_seconds
-    task = build_meta_task(scenario)
-    simulator = (simulators or SimulatorCache()).get(scenario)
+        return plan(scenario, simulators).step_seconds
+    simulators = simulators or SimulatorCache()
+    task, simulator = simulators.get_task(scenario), simulators.get(scenario)
     job = build_planned_job(scenario, task, network_built=True)
-    return simulate_uniform_seconds(scenario, job, simulator) / scenario.steps
+    return simulate_uniform_seconds(scenario, job, simulator, simulators.shapes) / scenario.steps
 
 
 def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:
@@ -334,8 +359,7 @@ def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Jo
     return job
 
 
-def build_meta_task(scenario: Scenario) -> Task:
-    """Check that a scenario can be estimated, and build its model on the meta device."""
+def _check_plannable(scenario: Scenario) -> None:
     if not scenario.schedule.timeless:
         raise InputError(
             f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
@@ -343,6 +367,11 @@ def build_meta_task(scenario: Scenario) -> Task:
             "model instead"
         )
     check_size(scenario, planned=True)
+
+
+def build_meta_task(scenario: Scenario) -> Task:
+    """Check that a scenario can be estimated, and build its model on the meta device."""
+    _check_plannable(scenario)
     with translate_meta_errors(scenario):
         if scenario.mesh.tensor > 1:
             return build_tensor_parallel_task(scenario)

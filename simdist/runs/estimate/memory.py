@@ -13,9 +13,9 @@ Allocator fragmentation, kernel workspaces, and memory used by NCCL and the driv
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import torch
 
@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from simdist.parallelism import Layout
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.workloads.workload import Task
+    from simdist.workloads.workload import Footprint
+
+#: A model's :meth:`Task.footprints`, possibly cached.
+FootprintFn: TypeAlias = "Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]"
 
 #: Display labels for the components of peak memory.
 PEAK_COMPONENT_LABELS = {
@@ -80,6 +83,10 @@ class PeakMemory:
         pools = zip(*(moment.pools for moment in moments), strict=True)
         return sum(self.held.values()) + sum(float(max(pool)) for pool in pools)
 
+    def fits(self, way: Checkpointing | None = None) -> bool:
+        """Return whether the reserved memory is within the device's, or the device's is unknown."""
+        return not self.device or self.reserved(way) <= self.device
+
     @property
     def verdict(self) -> str:
         """A short statement of whether the run fits on the device, and which activation checkpointing it needs."""
@@ -112,7 +119,7 @@ class PeakMemory:
 
 
 def estimate_memory(
-    scenario: Scenario, task: Task, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
+    scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
     """Estimate the peak memory of one worker.
 
@@ -125,7 +132,7 @@ def estimate_memory(
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     moments, known = dict[Checkpointing, Sequence[MemorySnapshot]](), True
     for mode in CHECKPOINTING_MODES:
-        footprints = task.footprints(working, mode)
+        footprints = measure(working, mode)
         if footprints is None and mode != scenario.activation_checkpointing:
             continue
         known = known and footprints is not None
@@ -143,7 +150,7 @@ def estimate_memory(
 
 
 def estimate_stage_memory(
-    scenario: Scenario, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> tuple[int, PeakMemory]:
     """Return the pipeline stage whose workers need the most memory, and its estimate.
 
@@ -153,7 +160,7 @@ def estimate_stage_memory(
     working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
-    footprints = {mode: job.task.footprints(working, mode) for mode in CHECKPOINTING_MODES}
+    footprints = {mode: measure(working, mode) for mode in CHECKPOINTING_MODES}
     modes = [mode for mode in CHECKPOINTING_MODES if footprints[mode] is not None or mode == chosen]
     estimates = []
     for index, first in enumerate(mesh.group("stages", 0)):

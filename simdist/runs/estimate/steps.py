@@ -32,9 +32,10 @@ from simdist.timing.event.types import Op
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
+    from simdist.program.meta_shape_cache import MetaShapeCache
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.step_time import StepSimulator
+    from simdist.timing.step_time import StepSimulator, StepTiming
 
 #: The phase of each kind of communication that belongs to a pass.
 _PHASE_OF_PURPOSE = {TENSOR_FORWARD: PASSES[0], TENSOR_BACKWARD: PASSES[1], "grad_reduce": PASSES[1]}
@@ -84,30 +85,34 @@ class StepEstimates(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def estimate_uniform_steps(scenario: Scenario, job: Job, simulator: StepSimulator | None = None) -> StepEstimates:
+def estimate_uniform_steps(
+    scenario: Scenario, job: Job, simulator: StepSimulator | None = None, shapes: MetaShapeCache | None = None
+) -> StepEstimates:
     """Estimate each step's bytes and time by running one worker, for runs where all workers do the same.
 
     Args:
         simulator: the scenario's step-time model, if it has already been built.
+        shapes: the shape computations of earlier dry runs.
     """
     pricer = simulator or build_step_simulator(scenario)
-    ops, held = _record_steps(scenario, job)
+    ops, held = _record_steps(scenario, job, shapes)
     # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
     algorithms = {step_ops: pricer.plans(step_ops) for step_ops in {id(one): one for one in ops}.values()}
     ledger, clock, times = Ledger(scenario.mesh.shape, algorithms.__getitem__), LockstepClock(pricer), []
     recording, passes = ProgramFile(), list[tuple[float, float]]()
-    timing = None
+    timing: StepTiming | None = None
     for step, step_ops in enumerate(ops, 1):
         step_times = clock.advance(step_ops)
         if step_times.timing is not timing:  # consecutive steps usually share their timing
-            timing = step_times.timing
+            # The slowest worker's phases start when it has finished the previous step.
+            timing, lag = step_times.timing, max(timing.lag_after) if timing else 0.0
             spans = [
                 OpSpan(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
             ]
             axes = Counter(
                 task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
             )
-            phases, passes = split_phases(spans, timing.duration), passes or find_passes(spans)
+            phases, passes = split_phases(spans, timing.duration, lag), passes or find_passes(spans)
         seconds = {name: getattr(step_times, name) for name in TIME_COLUMNS}
         times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
         ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
@@ -116,13 +121,15 @@ def estimate_uniform_steps(scenario: Scenario, job: Job, simulator: StepSimulato
     return StepEstimates(recording, ops, times, ledger, passes, [held], slow_link_bytes)
 
 
-def simulate_uniform_seconds(scenario: Scenario, job: Job, simulator: StepSimulator) -> float:
+def simulate_uniform_seconds(scenario: Scenario, job: Job, simulator: StepSimulator, shapes: MetaShapeCache) -> float:
     """Return the simulated duration of all steps, as in :func:`estimate_uniform_steps`, without counting bytes."""
-    clock, (ops, _) = LockstepClock(simulator), _record_steps(scenario, job)
+    clock, (ops, _) = LockstepClock(simulator), _record_steps(scenario, job, shapes)
     return [clock.advance(step_ops).simulated_seconds for step_ops in ops][-1]
 
 
-def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str, float]]:
+def _record_steps(
+    scenario: Scenario, job: Job, shapes: MetaShapeCache | None = None
+) -> tuple[list[StepOps], dict[str, float]]:
     """Return the operation descriptors of each step, and the bytes that a worker holds after the last step."""
     wiring = build_wiring(scenario)
     if job.task.tensor_split:
@@ -133,7 +140,7 @@ def _record_steps(scenario: Scenario, job: Job) -> tuple[list[StepOps], dict[str
     ops: list[StepOps] = []
     with (
         translate_meta_errors(scenario),
-        meta_random_mode() as watched,
+        meta_random_mode(shapes) as watched,
         make_meta_engine(program, mesh, wiring, seed) as engine,
     ):
         structure = _state_structure(engine.states)
@@ -182,12 +189,12 @@ def find_passes(spans: Sequence[OpSpan]) -> list[tuple[float, float]]:
     return [(min(span.begin for span in wave), max(span.end for span in wave)) for wave in waves.values()]
 
 
-def split_phases(spans: Sequence[OpSpan], duration: float) -> dict[str, float]:
+def split_phases(spans: Sequence[OpSpan], duration: float, start: float = 0.0) -> dict[str, float]:
     """Split a step's duration into forward, backward (with gradient reduction) and optimizer phases.
 
-    Phases are summed over micro-batches.
+    Phases are summed over micro-batches, and the first begins at ``start``.
     """
-    seconds, current, start, end = dict.fromkeys((*PASSES, OPTIMIZER), 0.0), PASSES[0], 0.0, 0.0
+    seconds, current, end = dict.fromkeys((*PASSES, OPTIMIZER), 0.0), PASSES[0], start
     for span in spans:
         purpose = getattr(span.op, "purpose", "")
         phase = _PHASE_OF_PURPOSE.get(purpose, purpose)

@@ -24,8 +24,10 @@ class VectorizedScheduler:
     """Preemptive scheduler of compute tasks, vectorized over workers; tasks added earlier have priority."""
 
     def __init__(self, workers: int) -> None:
-        #: Per scheduled task: start and end on each worker, and the latest end.
-        self._spans: list[tuple[Floats, Floats, float]] = []
+        #: The start and end of each scheduled task on each worker; shape [2, capacity, workers].
+        self._spans = np.empty((2, 16, workers))
+        #: The latest end on any worker, up to each scheduled task.
+        self._latest: list[float] = []
         self._last = np.full(workers, -np.inf)
 
     def add(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
@@ -35,17 +37,20 @@ class VectorizedScheduler:
             begin, end = self._fill_gaps(ready, seconds)
         # A zero-length task never delays another task.
         if seconds.any():
-            self._spans.append((begin, end, float(end.max())))
+            if (count := len(self._latest)) == self._spans.shape[1]:
+                self._spans = np.concatenate([self._spans, np.empty_like(self._spans)], axis=1)
+            self._spans[0, count], self._spans[1, count] = begin, end
             self._last = np.maximum(self._last, end)
+            self._latest.append(float(self._last.max()))
         return begin, end
 
     def _fill_gaps(self, ready: Floats, seconds: Floats) -> tuple[Floats, Floats]:
         # A worker is busy throughout each span, even if the span's own task was preempted.
-        earliest = float(ready.min())
-        spans = [span for span in self._spans if span[2] > earliest]
-        begins, ends = np.array([span[0] for span in spans]), np.array([span[1] for span in spans])
-        order = np.argsort(begins, axis=0, kind="stable")
-        begins, ends = np.take_along_axis(begins, order, 0), np.take_along_axis(ends, order, 0)
+        spans = self._spans[:, bisect_right(self._latest, float(ready.min())) : len(self._latest)]
+        begins, ends = spans[:, (spans[1] > ready).any(axis=1)]
+        if len(begins) > 1:
+            order = np.argsort(begins, axis=0, kind="stable")
+            begins, ends = np.take_along_axis(begins, order, 0), np.take_along_axis(ends, order, 0)
         at, remaining, begin = ready.copy(), seconds.copy(), np.where(seconds > 0, np.nan, ready)
         for busy, free in zip(begins, ends, strict=True):
             idle = busy - at
@@ -55,6 +60,8 @@ class VectorizedScheduler:
             # A finished task keeps its end time; a task that has not started must wait, however short it is.
             waits = (remaining > TIME_RTOL * (at + gap)) | np.isnan(begin)
             at = np.where(waits, np.maximum(at + gap, free), at + gap)
+            if not (waits.any() or remaining.any()):
+                break
         return np.where(np.isnan(begin), at, begin), at + remaining
 
 

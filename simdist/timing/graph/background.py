@@ -8,7 +8,7 @@ gives it, on an idle network, the end time predicted so far; it thus keeps the d
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary
 
@@ -21,6 +21,7 @@ from simdist.timing.graph.tasks import GraphTask, StepGraph, private_stream
 
 BACKGROUND_STREAM = "non-blocking"
 WAIT_STREAM = "waits for transfers"
+_MAX_JOINED = 16
 
 #: Simulates a graph, given its task durations, each worker's start time and the absolute time of its origin.
 GraphRunner: TypeAlias = Callable[[StepGraph, Floats, Floats, float], TaskTimes]
@@ -46,11 +47,13 @@ class DetachedGraph:
     Attributes:
         transfers: the tags of each non-blocking collective, by task index.
         waits: the tag that each waiting task waits for, by task index.
+        joined: the results of :func:`_join_transfers`, by the earlier transfers.
     """
 
     graph: StepGraph
     transfers: dict[int, frozenset[int]]
     waits: dict[int, int]
+    joined: dict[object, tuple[StepGraph, dict[int, frozenset[int]]]] = field(default_factory=dict)
 
 
 def has_handles(step: StepOps) -> bool:
@@ -124,18 +127,12 @@ def simulate_with_background(
     """
     # Simulators start at zero, so move the origin back and let sleeps release each task at its time.
     shift = -min([0.0, *(min(transfer.start) for transfer in earlier)])
-    tasks, durations, tags = [_make_gate(0)], [lag + shift], {}
+    durations = [lag + shift]
     for transfer in earlier:
-        tasks += [_make_gate(len(tasks)), replace(transfer.task, after=(len(tasks),))]
         durations += [np.array(transfer.start) + shift, np.zeros_like(lag)]
-        tags[len(tasks) - 1] = transfer.tags
-    first, carried = len(tasks), list(tags)
-    for number, task in enumerate(detached.graph.tasks):
-        awaited = [n for n, owners in tags.items() if detached.waits.get(number) in owners]
-        tasks.append(replace(task, after=(0, *(first + n for n in task.after), *awaited)))
-        if number in detached.transfers:
-            tags[first + number] = detached.transfers[number]
-    graph = StepGraph(detached.graph.step, tuple(tasks))
+    graph, tags = _join_transfers(detached, earlier)
+    tasks, first = graph.tasks, len(durations)
+    carried = [number for number in tags if number < first]
     shifted = run(graph, np.vstack([*durations, seconds]), np.zeros_like(lag), clock - shift)
     begin, end = shifted.begin - shift, shifted.end - shift
     for number in detached.waits:  # a wait lasts from the end of the work before it
@@ -151,6 +148,28 @@ def simulate_with_background(
             in_flight.append(InFlight(task, owners, tuple((begin[number] + delay - advance).tolist())))
     own = TaskTimes(begin[first:], end[first:], finish)
     return BackgroundTimes(own, begin[carried], end[carried], tuple(in_flight))
+
+
+def _join_transfers(
+    detached: DetachedGraph, earlier: tuple[InFlight, ...]
+) -> tuple[StepGraph, dict[int, frozenset[int]]]:
+    """Return the graph preceded by the earlier transfers and their gates, and the tags of all transfers by index."""
+    key = tuple((transfer.task, transfer.tags) for transfer in earlier)
+    if key not in detached.joined:
+        tasks, tags = [_make_gate(0)], dict[int, frozenset[int]]()
+        for transfer in earlier:
+            tasks += [_make_gate(len(tasks)), replace(transfer.task, after=(len(tasks),))]
+            tags[len(tasks) - 1] = transfer.tags
+        first = len(tasks)
+        for number, task in enumerate(detached.graph.tasks):
+            awaited = [n for n, owners in tags.items() if detached.waits.get(number) in owners]
+            tasks.append(replace(task, after=(0, *(first + n for n in task.after), *awaited)))
+            if number in detached.transfers:
+                tags[first + number] = detached.transfers[number]
+        if len(detached.joined) >= _MAX_JOINED:
+            del detached.joined[next(iter(detached.joined))]
+        detached.joined[key] = StepGraph(detached.graph.step, tuple(tasks)), tags
+    return detached.joined[key]
 
 
 def _make_gate(number: int) -> GraphTask:

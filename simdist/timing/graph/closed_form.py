@@ -131,3 +131,26 @@ def is_uncontended(uses: Iterable[LinkUse], num_links: int) -> bool:
             return False
         last[links] = end
     return True
+
+
+def are_replicas_independent(graph: StepGraph, timer: CollectiveTimer, replica_size: int) -> bool:
+    """Return whether no collective spans replicas and no two replicas use the same link, given constant links."""
+    keys = dict.fromkeys(
+        (op.axis, op.op, task.payload_bytes, op.root, task.is_diagnostic)
+        for task in graph.tasks
+        if (op := task.collective) is not None
+    )
+    replicas = {axis: timer.planner.groups.index[axis] // replica_size for axis, *_ in keys}
+    if any((groups != groups[:, :1]).any() for groups in replicas.values()):
+        return False
+    owner = np.full(timer.num_links, -1)
+    for axis, name, size, root, is_diagnostic in keys:
+        if is_diagnostic:
+            continue
+        if (durations := timer.compute_constant_durations(axis, name, size, root)) is None:
+            return False
+        for replica, links in zip(replicas[axis][:, 0], durations.links, strict=True):
+            if ((owner[links] >= 0) & (owner[links] != replica)).any():
+                return False
+            owner[links] = replica
+    return True
