@@ -11,6 +11,7 @@ from simdist.runs.estimate import ranking
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.core import plan as planned
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 
@@ -26,6 +27,7 @@ def plan(
     sites: int | None = None,
     gpus_per_site: int | None = None,
     link: str | None = None,
+    cluster: Cluster | None = None,
 ) -> RunEstimate: ...
 
 
@@ -37,6 +39,7 @@ def plan(
     sites: int | None = None,
     gpus_per_site: int | None = None,
     link: str | None = None,
+    cluster: Cluster | None = None,
     losses: str | Path | Mapping[str, Any],
     out: str | Path | None = None,
 ) -> Run: ...
@@ -50,6 +53,7 @@ def plan(
     sites: int | None = None,
     gpus_per_site: int | None = None,
     link: str | None = None,
+    cluster: Cluster | None = None,
     out: str | Path,
 ) -> Run | Study: ...
 
@@ -61,6 +65,7 @@ def plan(
     sites: int | None = None,
     gpus_per_site: int | None = None,
     link: str | None = None,
+    cluster: Cluster | None = None,
     losses: str | Path | Mapping[str, Any] | None = None,
     out: str | Path | None = None,
 ) -> RunEstimate | Run | Study:
@@ -76,6 +81,7 @@ def plan(
         sites: number of sites, each of which holds one replica and has one link to the others.
         gpus_per_site: number of GPUs at each site, 8 by default.
         link: rate and one-way latency between sites, such as ``"1Gbit/s,30ms"``.
+        cluster: sites with their own GPUs and links: a cluster file, or a list such as ``["8xh100", "4xa100"]``.
         losses: a measured loss curve (docs/loss_curves.md): its file, or the ``losses`` settings, such as
             ``{"file": "wandb.csv", "run": "muon"}``. In a sweep, each method names its own.
         out: with losses, a new folder for the run. Defaults to ``runs/NAME``.
@@ -88,7 +94,8 @@ def plan(
             derived from shapes alone.
     """
     fixed = {**(settings or {}), **({} if losses is None else {"losses": losses})}
-    points = build_plan_scenarios(model, fixed, {}, SiteLayout(sites, gpus_per_site, link))
+    layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
+    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
     if any(scenario.losses for scenario in points.values()):
         from simdist.api.loading import load
         from simdist.runs.estimate.imported_folders import write_imported_runs
@@ -106,6 +113,7 @@ def rank_methods(
     sites: int | None = None,
     gpus_per_site: int | None = None,
     link: str | None = None,
+    cluster: Cluster | None = None,
     utilization: float = ranking.DEFAULT_UTILIZATION,
 ) -> ranking.Ranking:
     """Plan every applicable method and rank them by time per token, like ``simdist plan --compare``.
@@ -118,7 +126,8 @@ def rank_methods(
     Raises:
         InputError: as for :func:`plan`, which also describes the other arguments.
     """
-    points = build_plan_scenarios(model, settings or {}, {}, SiteLayout(sites, gpus_per_site, link))
+    fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
+    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
     return ranking.rank_methods(_get_only_scenario(model, points), utilization)
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.commands.plan_header import format_plan_header
+from simdist.commands.plan_header import describe_training, format_plan_header, list_setup_lines
 from simdist.commands.plan_notes import list_plan_notes
 from simdist.commands.plan_reduce_dtype import planner
-from simdist.commands.plan_summary import CONVERGENCE_NOTE, summarize_plan
+from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites
+from simdist.commands.plan_summary import CONVERGENCE_NOTE, describe_step, summarize_plan
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_file, atomic_folder
@@ -18,9 +20,11 @@ from simdist.results.io.output_folder import claim_folder, detect_folder_kind, i
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
+from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_argument import is_bare_model
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.runs.estimate.remedies import find_remedy
+from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import explain_bandwidth_plateaus
@@ -37,7 +41,9 @@ def resolve_plan_scenarios(
     Raises:
         InputError: if the model is unknown or a setting is invalid.
     """
-    return build_plan_scenarios(_resolve_model(model, bool(over)), parse_set(changes), parse_over(over), layout)
+    resolved, fixed, varied = _resolve_model(model, bool(over)), parse_set(changes), parse_over(over)
+    points = build_plan_scenarios(resolved, fixed, varied, layout)
+    return layout.split_batches(points, {*fixed, *varied}) if layout else points
 
 
 def plan_command(
@@ -47,6 +53,7 @@ def plan_command(
     out: Path | None,
     layout: SiteLayout | None = None,
     tokens: float | None = None,
+    verbose: bool = False,
 ) -> dict[str, Any]:
     """Estimate every combination of ``--over``, print the results, and return the estimates as plain data.
 
@@ -54,6 +61,7 @@ def plan_command(
         out: if given, each estimate is also saved in a folder.
         layout: the sites that replace the model's network and mesh.
         tokens: the token budget, for which the training time is shown.
+        verbose: whether to print all settings and the table for a single plan too, as for several.
 
     Raises:
         InputError: if the model is unknown, a setting is invalid, or the training method's communication cannot be
@@ -66,7 +74,8 @@ def plan_command(
         from simdist.commands.plan_losses import import_command
 
         return import_command(points, out, tokens)
-    plan = _make_estimator(points)
+    simulators = SimulatorCache()
+    plan = _make_estimator(points, simulators)
     if out is None:
         plans = {name: plan(name) for name in points}
     elif len(points) == 1:
@@ -74,24 +83,36 @@ def plan_command(
             plans = {name: plan(name) for name in points}
             write_plan(next(iter(plans.values())), out)
     else:
-        plans = _estimate_and_save(points, out)
+        plans = _estimate_and_save(points, out, plan)
     labels = [estimate.scenario.label for estimate in plans.values()]
     titles = list(map(str, labels if all(labels) and len(set(labels)) == len(labels) else plans))
-    remedies = {name: find_remedy(estimate) for name, estimate in plans.items()}
+    remedies = {name: find_remedy(estimate, simulators) for name, estimate in plans.items()}
+    only, *others = plans.values()
+    # Several plans are the user's own search, so no other layouts or sites are tried for them.
+    fit = None if others else fit_memory(only, simulators)
+    unhelpful = _review_sites(only.scenario, fit, simulators) if fit else None
     for title, (name, estimate) in zip(titles, plans.items(), strict=True):
-        first, *details = summarize_plan(estimate, remedies[name], tokens)
+        first, *details = summarize_plan(estimate, remedies[name], tokens, fit)
+        details += describe_batch_split(estimate)
+        details += describe_unhelpful_sites(estimate.scenario, unhelpful, layout.names if layout else ())
         print(f"{title}: {first}", *details, sep="\n  ")
-    if any(remedies.values()):
+    if any(remedies[name] and estimate.memory.fits() for name, estimate in plans.items()):
         print(CONVERGENCE_NOTE)
     console = Console()
     console.print()
-    console.print(format_plan_header(list(plans.values())), highlight=False, markup=False, emoji=False)
+    if verbose or others:
+        console.print(format_plan_header(list(plans.values())), highlight=False, markup=False, emoji=False)
+    else:
+        print(*list_setup_lines(only, only.scenario), describe_training(only.scenario), describe_step(only), sep="\n")
     given = {*parse_set(changes), *parse_over(over)} if is_bare_model(model) else {"wire"}
     notes = list(dict.fromkeys(note for own in list_plan_notes(list(plans.values()), given) for note in own))
     for note in notes:
         console.print(f"note: {note}", highlight=False, markup=False)
-    for table in build_plan_tables(list(zip(titles, plans.values(), strict=True)), console.width):
-        console.print(table)
+    if verbose or others:
+        for table in build_plan_tables(list(zip(titles, plans.values(), strict=True)), console.width):
+            console.print(table)
+    else:
+        print("Add --verbose for the full table, or --compare to rank other methods.")
     for line in explain_bandwidth_plateaus(
         [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
     ):
@@ -104,11 +125,24 @@ def plan_command(
                 **estimate.to_dict(),
                 "days": None if tokens is None else estimate.count_days(tokens),
                 "remedy": (remedy := remedies[name]) and remedy._asdict(),
+                "memory_fit": fit and fit.to_dict(),
+                "unhelpful_sites": unhelpful and unhelpful._asdict(),
             }
             for name, estimate in plans.items()
         },
         "notes": notes,
     }
+
+
+def _review_sites(scenario: Scenario, fit: MemoryFit, simulators: SimulatorCache) -> UnhelpfulSites | None:
+    """Return the sites that are not worth including, if they are unequal and the scenario fits on them."""
+    if fit.plan is None or not has_unequal_sites(scenario):
+        return None
+    alone = None
+    with suppress(InputError):  # the optimizer may need this schedule or several replicas
+        synchronous = vary_scenario(scenario, {"schedule": "every_step", "compression": {}})
+        alone = plan_best_site(synchronous, simulators)
+    return find_unhelpful_sites(scenario, fit.plan, alone, simulators)
 
 
 def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
@@ -125,9 +159,9 @@ def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:
     return comparison.untuned if isinstance(comparison, StudySettings) else comparison
 
 
-def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstimate]:
+def _make_estimator(points: Mapping[str, Scenario], simulators: SimulatorCache) -> Callable[[str], RunEstimate]:
     """Return a function that takes a name in ``points`` and estimates that scenario, naming it in any error."""
-    plan, simulators = planner(points.values()), SimulatorCache()
+    plan = planner(points.values())
 
     def planned(name: str) -> RunEstimate:
         try:
@@ -140,14 +174,15 @@ def _make_estimator(points: Mapping[str, Scenario]) -> Callable[[str], RunEstima
     return planned
 
 
-def _estimate_and_save(points: Mapping[str, Scenario], out: Path) -> dict[str, RunEstimate]:
+def _estimate_and_save(
+    points: Mapping[str, Scenario], out: Path, plan: Callable[[str], RunEstimate]
+) -> dict[str, RunEstimate]:
     """Estimate several scenarios and save each in its own subfolder, leaving existing subfolders unchanged.
 
     Raises:
         InputError: if ``out`` or one of these subfolders contains other results.
     """
     plans: dict[str, RunEstimate] = {}
-    plan = _make_estimator(points)
 
     def write_index() -> None:
         write_json(out / "plan.json", {"plans": {name: estimate.to_dict() for name, estimate in plans.items()}})

@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 from rich.table import Column, Table
 
-from simdist.commands.plan_header import describe_network
+from simdist.commands.plan_header import list_setup_lines
 from simdist.commands.plan_notes import list_plan_notes
+from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites, name_sites
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     LIMIT_LABELS,
     describe_bottleneck,
+    describe_memory,
+    describe_shortfall,
     describe_time,
     format_options,
+    round_size,
 )
+from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
+from simdist.network.bottleneck_links import list_main_rates
 from simdist.results.io.atomic import atomic_file
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
-from simdist.runs.estimate.candidates import BASELINE
+from simdist.results.unused_settings import parse_unused_key
+from simdist.runs.estimate.candidates import BASELINE, LABELS
+from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.memory_fit import rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.ranking import (
     DEFAULT_UTILIZATION,
@@ -30,10 +40,10 @@ from simdist.runs.estimate.ranking import (
     OWN_METHOD,
     RankedMethod,
     Ranking,
-    exceeds_memory,
     rank_methods,
 )
 from simdist.runs.estimate.retiming import find_slow_link
+from simdist.runs.estimate.site_selection import has_unequal_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.units import format_count, format_size, format_time
 
@@ -44,6 +54,8 @@ def compare_command(
     utilization: float | None,
     out: Path | None,
     study: Path | None,
+    site_names: Sequence[str] = (),
+    verbose: bool = False,
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure, and return it as plain data.
 
@@ -53,6 +65,7 @@ def compare_command(
         utilization: the target compute utilization.
         out: the output folder; by default a new one under ``runs``.
         study: where to write a small convergence study of the same methods.
+        verbose: whether to print the full table of each method too.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -67,19 +80,24 @@ def compare_command(
         raise InputError(f"--study: got {str(study)!r}; expected the name of a new YAML file, such as study.yaml")
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
-        ranking = rank_methods(scenario, DEFAULT_UTILIZATION if utilization is None else utilization)
+        ranking = rank_methods(scenario, DEFAULT_UTILIZATION if utilization is None else utilization, _report_progress)
         result = ranking.to_dict(tokens)
         figure = _save_ranking(ranking, result, folder)
         if study is not None:
             _write_study(ranking, study)
     console = Console(highlight=False, markup=False, emoji=False)
-    for line in _describe_winner(ranking, tokens):
+    print(*_describe_winner(ranking, tokens, site_names), sep="\n")
+    if _list_fitting(ranking):
+        console.print(_build_table(ranking, tokens))
+    for line in _describe_layouts(ranking):
         print(line)
-    console.print(_build_table(ranking, tokens))
     if _has_break_even(ranking):
         print("break-even: a method beats one site if it needs fewer than this many times the tokens.")
     for line in (*_list_published_losses(ranking), *_list_notes(ranking)):
         print(line)
+    if verbose:
+        for table in build_plan_tables([(one.candidate.label, one.plan) for one in ranking.methods], console.width):
+            Console().print(table)
     if study is not None:
         print(f"{CONVERGENCE_NOTE} To measure that on a small model: simdist study {study} --quick")
     elif scenario.mesh.replicas > 1 and ranking.baseline.bottleneck_bytes_per_step and not scenario.network.trace:
@@ -90,29 +108,41 @@ def compare_command(
     return {**result, "figure": str(figure), "study": study and str(study)}
 
 
+def _report_progress(label: str, plan: RunEstimate) -> None:
+    print_notice(f"{label}: {describe_time(plan, None) if plan.memory.fits() else 'does not fit in memory'}")
+
+
+def _list_fitting(ranking: Ranking) -> list[RankedMethod]:
+    return [method for method in ranking.methods if method.plan.memory.fits()]
+
+
 def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Path:
     """Write ``plan.json``, the methods as ``sweep.yaml``, and the figure, whose path is returned."""
     from simdist.results.figures.style import save_figure
     from simdist.results.figures.utilization import plot_utilization
 
     scenario, network = ranking.scenario, ranking.scenario.network
-    methods = {one.candidate.label: dict(one.candidate.settings) for one in ranking.methods}
+    methods = {one.candidate.label: one.settings for one in ranking.methods}
     if OWN_METHOD in methods:
-        methods[OWN_METHOD] = {key: getattr(scenario, key) for key in BASELINE}
+        methods[OWN_METHOD] |= {key: getattr(scenario, key) for key in BASELINE}
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
     write_json(folder / "plan.json", result)
     with atomic_file(folder / "sweep.yaml") as draft:
         draft.write_text(sweep.to_yaml(), encoding="utf-8")
     window = "default TCP window" if network.window is None else f"TCP window {format_size(network.window)}"
-    curves = {method.candidate.label: method.curve for method in ranking.methods if method is not ranking.one_site}
+    rate, latency = find_slow_link(scenario)
+    # The curves are keyed by the download rate, but the figure shows the slower direction.
+    scale = min(1.0, min(list_main_rates(network, scenario.workers)) / rate) if network.has_uplinks else 1.0
+    across = [method for method in ranking.methods if method is not ranking.one_site]
+    fitting = [method for method in across if method.plan.memory.fits()]
+    curves = {one.candidate.label: {scale * x: y for x, y in one.curve.items()} for one in fitting or across}
     break_even = None
     if (alone := ranking.one_site) and alone.break_even_token_factor:
         # Utilization is proportional to throughput, so express the site's in terms of the whole cluster.
-        cluster, site = (plan.utilisation * plan.count_days(1) for plan in (ranking.baseline, alone.plan))
-        break_even = {rate: value * cluster / site for rate, value in alone.curve.items()}
-    rate, latency = find_slow_link(scenario)
-    conditions = f"latency {format_time(latency)}, {window}"
-    figure = plot_utilization(curves, rate, ranking.utilization, conditions, break_even)
+        cluster, site = (plan.utilisation * plan.count_days(1) for plan in (across[0].plan, alone.plan))
+        break_even = {scale * x: y * cluster / site for x, y in alone.curve.items()}
+    conditions = f"latency {format_time(latency)}, {window}" + ("" if fitting else "; none of these fits in memory")
+    figure = plot_utilization(curves, scale * rate, ranking.utilization, conditions, break_even, (*LABELS, OWN_METHOD))
     return save_figure(figure, folder / "utilization")[0]
 
 
@@ -128,43 +158,71 @@ def _write_study(ranking: Ranking, path: Path) -> None:
         raise InputError(f"--study: got {str(path)!r} ({error.strerror}); expected a writable path") from None
 
 
-def _describe_winner(ranking: Ranking, tokens: float | None) -> list[str]:
+def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> list[str]:
     best, baseline, alone = ranking.methods[0], ranking.baseline, ranking.one_site
+    if not best.plan.memory.fits():
+        fit, closest = min(((one.fit, one) for one in ranking.methods if one.fit), key=lambda pair: rank_fit(pair[0]))
+        needed = describe_memory(closest.plan, fit.needed, fit.available)
+        lead = f"No method fits in memory. {closest.candidate.label} needs the least: {needed}."
+        return [lead, *describe_shortfall(closest.plan, fit)]
     distributed = next(method for method in ranking.methods if method is not alone)
+    if not distributed.plan.memory.fits():
+        lead = "Fastest: one site alone. No method across sites fits in memory."
+        return [lead, _describe_one_site(best, ranking, tokens, names)]
     time = describe_time(distributed.plan, tokens)
     name = distributed.candidate.label + _describe_batch(distributed, ranking)
     if (factor := distributed.break_even_token_factor) is None:
         lines = [f"Fastest: {name}, {time}."]
-    elif exceeds_memory(distributed.plan):
-        lines = ["Fastest: one site alone. No method across sites fits in memory.", f"{name}: {time}."]
     elif best is alone:
         lead = f"Fastest: one site alone. The best method across sites has {factor:.3g}x its throughput."
         lines = [lead, f"{name}: {time}."]
     else:
         lines = [f"Fastest: {name}, with {factor:.3g}x the throughput of one site alone.", f"  {time}."]
-    if options := format_options(distributed.candidate.settings):
+    if options := format_options(distributed.settings):
         lines.append(f"  {options}")
+    if (memory := distributed.plan.memory).device and memory.verdict != "fits":
+        needed = describe_memory(distributed.plan, memory.reserved(), memory.device)
+        lines.append(f"  Memory: {needed}; {memory.verdict}.")
+    lines += [f"  {line}" for line in describe_batch_split(distributed.plan)]
+    lines += describe_unhelpful_sites(ranking.scenario, ranking.unhelpful_sites, names)
     if alone is not None:
-        lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens))
+        lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens, names))
     elif ONE_SITE in ranking.left_out:
         lines.append("One site alone may be faster, but could not be planned (see below).")
+    if not baseline.memory.fits():
+        return lines
     if distributed.plan is not baseline:
         lines.append(f"AdamW{' across sites' if alone else ''}: {describe_time(baseline, tokens)}.")
     elif alone is not None:
         lines.append("AdamW across sites:")
     lines += [f"  {line}" for line in describe_bottleneck(baseline)]
-    if all(exceeds_memory(method.plan) for method in ranking.methods):
-        lines.insert(0, f"No method fits in memory. For {best.candidate.label}: {best.plan.memory.verdict}.")
     return lines
 
 
-def _describe_one_site(alone: RankedMethod, ranking: Ranking, tokens: float | None) -> str:
-    plan, memory = alone.plan, alone.plan.memory
+def _describe_one_site(alone: RankedMethod, ranking: Ranking, tokens: float | None, names: Sequence[str]) -> str:
+    plan, fit = alone.plan, alone.fit
     site = f"one site ({plan.scenario.workers} of {ranking.scenario.workers} workers)"
-    if exceeds_memory(plan):
-        sizes = f"{_format_size(memory.reserved())} of {_format_size(memory.device)} per worker"
-        return f"The model does not fit {site} as configured: AdamW needs {sizes} ({memory.verdict})."
+    if fit is not None and fit.plan is None:
+        return (
+            f"The model does not fit {site}: AdamW needs at least {describe_memory(plan, fit.needed, fit.available)}."
+        )
+    if ranking.best_site is not None and has_unequal_sites(ranking.scenario):
+        site = f"{name_sites(ranking.scenario, [ranking.best_site], names)} alone"
     return f"AdamW on {site}: {describe_time(plan, tokens)}."
+
+
+def _number_layouts(ranking: Ranking) -> dict[str, str]:
+    """Return the footnote mark of each layout in the table, by its options."""
+    layouts = dict.fromkeys(format_options(method.layout) for method in ranking.methods if method.layout)
+    return {options: f"[{number}]" for number, options in enumerate(layouts, 1)}
+
+
+def _describe_layouts(ranking: Ranking) -> list[str]:
+    lines = [f"{mark} To fit in memory: {options}" for options, mark in _number_layouts(ranking).items()]
+    fits = {method.candidate.label: method.fit for method in ranking.methods}
+    if sizes := [f"{label} {round_size(fit.needed)}" for label, fit in fits.items() if fit and not fit.plan]:
+        lines.append(f"Not ranked, with the least memory found per GPU: {'; '.join(sizes)}")
+    return lines
 
 
 def _describe_batch(method: RankedMethod, ranking: Ranking) -> str:
@@ -189,16 +247,18 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
         pad_edge=False,
         collapse_padding=True,
     )
-    for method in ranking.methods:
+    marks = _number_layouts(ranking)
+    for method in _list_fitting(ranking):
+        mark = f" {marks[format_options(method.layout)]}" if method.layout else ""
         plan, limit, factor = method.plan, method.bottleneck.limit, method.break_even_token_factor
         table.add_row(
-            _describe_method(method) + _describe_batch(method, ranking),
+            _describe_method(method) + _describe_batch(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
             *([] if tokens is None else [_format_days(plan.count_days(tokens))]),
             *([] if factor is None else [f"{factor:.2f}x" if factor >= 0.01 else "<0.01x"]),
             f"{plan.utilisation:.1%}",
-            _format_size(plan.bottleneck_bytes_per_step),
-            _format_size(plan.memory.reserved()) + "!" * exceeds_memory(plan),
+            round_size(plan.bottleneck_bytes_per_step),
+            round_size(plan.memory.reserved()),
             LIMIT_LABELS.get(limit, limit),
             _describe_target(method),
         )
@@ -230,13 +290,9 @@ def _format_days(days: float) -> str:
     return f"{days:,.0f}" if days >= 100 else f"{days:.3g}"
 
 
-def _format_size(size: float | None) -> str:
-    return "-" if size is None else format_size(float(f"{size:.3g}"))
-
-
 def _list_published_losses(ranking: Ranking) -> list[str]:
     lines, unknown = [], []
-    for method in ranking.methods:
+    for method in _list_fitting(ranking):
         if (entry := method.published) is not None:
             setup = f"{format_count(entry.parameters)} parameters, {format_count(entry.tokens)} tokens"
             if entry.replicas is not None:
@@ -253,19 +309,14 @@ def _list_published_losses(ranking: Ranking) -> list[str]:
 
 def _list_notes(ranking: Ranking) -> list[str]:
     baseline, scenario = ranking.baseline, ranking.scenario
-    setup = (
-        f"{scenario.name}: {format_count(baseline.parameters)} parameters, {baseline.global_batch:,} "
-        f"{baseline.counted[1]} per step, {scenario.mesh.shape}, {scenario.compute.device} at mfu "
-        f"{scenario.compute.mfu:g}"
-    )
+    (own,) = list_plan_notes([baseline])
+    if unused := set(filter(None, map(parse_unused_key, own))):  # another method may use these settings
+        own = list_plan_notes([baseline, *(method.plan for method in ranking.methods)], only=unused)[0]
     notes = [
-        setup,
-        f"network: {describe_network(scenario)}",
-        *(f"note: {note}" for note in list_plan_notes([baseline, *(method.plan for method in ranking.methods)])[0]),
+        *list_setup_lines(baseline, scenario),
+        *(f"note: {note}" for note in own),
         *(f"Left out {label}: {reason}" for label, reason in ranking.left_out.items()),
     ]
-    if any(exceeds_memory(method.plan) for method in ranking.methods):
-        notes.append("! exceeds the device's memory; try --set activation_checkpointing=full, or more shards.")
     if scenario.mesh.replicas == 1:
         notes.append("Methods that reduce the traffic between replicas need --sites or --set mesh.replicas=N.")
     return notes

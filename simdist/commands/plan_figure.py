@@ -31,7 +31,8 @@ def memory_figure(planned: RunEstimate) -> Figure:
         MemoryInterval(*span, {**held, **{PEAK_COMPONENT_LABELS[kind]: size for kind, size in moment.parts.items()}})
         for moment, span in zip(moments, spans, strict=True)
     ]
-    return plot_memory_over_step(timeline, memory.reserved(), memory.device, planned.scenario.compute.device, phases)
+    device = planned.scenario.compute.find_device(memory.device)
+    return plot_memory_over_step(timeline, memory.reserved(), memory.device, device, phases)
 
 
 def _list_times(planned: RunEstimate) -> Iterator[tuple[float, float]]:

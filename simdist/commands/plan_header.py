@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from simdist.commands.plan_reduce_dtype import describe_reduce_dtype
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings
 from simdist.settings import Settings
-from simdist.units import format_rate, format_time
+from simdist.units import format_count, format_rate, format_time
 
 
 def format_plan_header(plans: Sequence[RunEstimate], with_steps: bool = True) -> str:
@@ -25,12 +26,32 @@ def format_plan_header(plans: Sequence[RunEstimate], with_steps: bool = True) ->
         ("wire", {_describe_wire(p.scenario) for p in plans}),
         ("gradients", {describe_reduce_dtype(p.scenario) for p in plans}),
         ("network", {describe_network(p.scenario) for p in plans}),
-        ("device", {f"{p.scenario.compute.device}, mfu {p.scenario.compute.mfu:g}" for p in plans}),
+        ("device", {describe_devices(p.scenario, ",") for p in plans}),
         ("overlap", {_describe_overlap(p.scenario) for p in plans}),
         *([("steps", {str(p.steps) for p in plans})] if with_steps else []),
     ]
     lines = [f"{title}: {next(iter(texts)) if len(texts) == 1 else 'varies by plan'}" for title, texts in facts]
     return "\n".join(lines)
+
+
+def list_setup_lines(plan: RunEstimate, scenario: Scenario) -> list[str]:
+    """Return a line on a plan's model and batch with the mesh and devices of ``scenario``, and one on its network."""
+    sizes = f"{format_count(plan.parameters)} parameters, {plan.global_batch:,} {plan.counted[1]} per step"
+    setup = f"{scenario.name}: {sizes}, {scenario.mesh.shape}, {describe_devices(scenario, ' at')}"
+    return [setup, f"network: {describe_network(scenario)}"]
+
+
+def describe_training(scenario: Scenario) -> str:
+    """Describe the optimizer, schedule and encodings in one line."""
+    methods = f"optimizer: {_describe_method(scenario.optimizer)}; schedule: {_describe_method(scenario.schedule)}"
+    return f"{methods}; wire: {_describe_wire(scenario)}"
+
+
+def describe_devices(scenario: Scenario, separator: str) -> str:
+    """Name each distinct device, followed by ``separator`` and its MFU."""
+    compute = scenario.compute
+    distinct = list(map(compute.resolve_group, compute.groups)) or [compute]
+    return " and ".join(dict.fromkeys(f"{own.device}{separator} mfu {own.mfu:g}" for own in distinct))
 
 
 def _describe_batch(plan: RunEstimate) -> str:
@@ -62,5 +83,13 @@ def describe_network(scenario: Scenario) -> str:
     network = scenario.network
     rate, delay = format_rate(network.bandwidth), format_time(network.latency)
     inner = {key: value for key, value in get_other_rate_settings(network).items() if isinstance(value, float)}
+    if isinstance(network, Sites):
+        if network.server_bandwidths:
+            del inner["server_bandwidth"]
+        if network.bandwidths or network.uploads or network.latencies:
+            links = map(network.get_link, range(len(network.clusters(network.hosts_needed(scenario.workers)))))
+            each = (f"{format_rate(down)} down, {format_rate(up)} up, {format_time(lag)}" for down, up, lag in links)
+            rate, delay = f"({'; '.join(each)})", ""
+            inner.pop("upload", None)
     rate = ", ".join([rate, *(f"{key} {format_rate(value)}" for key, value in inner.items())])
     return ", ".join(filter(None, [network.topology, rate, delay, network.collectives, network.sharing]))

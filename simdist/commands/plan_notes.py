@@ -10,12 +10,15 @@ from simdist.runs.estimate.model_argument import DEFAULT_SCENARIO
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
 
 
-def list_plan_notes(estimates: Sequence[RunEstimate], given: Collection[str] = ()) -> list[list[str]]:
+def list_plan_notes(
+    estimates: Sequence[RunEstimate], given: Collection[str] = (), only: Collection[str] | None = None
+) -> list[list[str]]:
     """Return the notes of each estimate, with those about unused settings.
 
     Args:
         given: the dotted keys or sections that the user has set. Others are not reported if they are the defaults
             of a plan, which serve every method.
+        only: if given, other keys are not reviewed, which saves dry runs.
     """
     reviewed: dict[str, list[str]] = {}
     notes = []
@@ -28,6 +31,7 @@ def list_plan_notes(estimates: Sequence[RunEstimate], given: Collection[str] = (
             or key in given
             or key.partition(".")[0] in given
         ]
+        keys = [key for key in keys if only is None or key in only]
         # Estimates that differ only in speeds have the same transfers.
         method = repr({**dict(scenario), "network": scenario.network.collectives, "compute": None})
         if keys and method not in reviewed:

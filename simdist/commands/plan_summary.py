@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from simdist.network.bottleneck_links import list_main_rates
+from simdist.results.compare.labels import join_words
 from simdist.runs.estimate.bottleneck import Bottleneck
 from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.runs.estimate.remedies import Remedy
 from simdist.runs.estimate.retiming import has_link_values
 from simdist.units import format_count, format_days, format_rate, format_size, format_time
@@ -29,15 +33,62 @@ _PAYLOADS = {
 }
 
 
-def summarize_plan(plan: RunEstimate, remedy: Remedy | None, tokens: float | None) -> list[str]:
-    """Return the lines that state a plan's result."""
-    lines = [f"{describe_time(plan, tokens)}.", *describe_bottleneck(plan)]
+def summarize_plan(
+    plan: RunEstimate, remedy: Remedy | None, tokens: float | None, fit: MemoryFit | None = None
+) -> list[str]:
+    """Return the lines that state a plan's result, starting with its memory if that does not fit."""
+    memory, time = plan.memory, describe_time(plan, tokens)
+    needed = describe_memory(plan, memory.reserved(), memory.device)
+    if not memory.fits():
+        lines = [f"does not fit in memory: it needs {needed}."]
+        if fit is not None and fit.plan is not None:
+            lines.append(f"It fits in {round_size(fit.needed)} with {format_options(fit.settings)}:")
+            lines.append(f"  {describe_time(fit.plan, tokens)}; {fit.plan.memory.verdict}.")
+        elif fit is not None:
+            lines += describe_shortfall(plan, fit)
+        return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
+    lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
     if remedy is not None:
         lines.append(
             f"Try {format_options(remedy.settings)}: {_round_time(remedy.step_seconds)} per step, "
             f"{remedy.speedup:.2f}x the throughput."
         )
     return lines
+
+
+def describe_memory(plan: RunEstimate, needed: float, available: float | None) -> str:
+    """Describe the bytes that a worker needs, and those of its device."""
+    device = plan.scenario.compute.find_device(available)
+    return f"{round_size(needed)} per GPU" + (f" ({device}: {round_size(available)})" if available else "")
+
+
+def describe_shortfall(plan: RunEstimate, fit: MemoryFit) -> list[str]:
+    """Return the lines on what is missing if no layout fits."""
+    assert fit.available is not None
+    layout = f"with {options}" if (options := format_options(fit.settings)) else "as configured"
+    state = sum(plan.memory.held.values()) * plan.scenario.workers / plan.scenario.mesh.replicas
+    least = math.ceil(state / fit.available)
+    advice = "Use more or larger GPUs, or a smaller model"
+    if least >= plan.scenario.workers:
+        advice += f": parameters and optimizer state alone take {round_size(state)}, or {least} such GPUs"
+    elif hasattr(plan.scenario.workload, "context"):
+        advice += " or workload.context"
+    missing = f"{round_size(fit.needed - fit.available)} per GPU"
+    return [f"No layout found fits. The closest lacks {missing}, {layout}.", f"{advice}."]
+
+
+def describe_step(plan: RunEstimate) -> str:
+    """Describe a step's compute and communication time, and its bytes."""
+    compute, exposed, hidden = (
+        _round_time(plan.split[f"{key}_seconds"]) for key in ("compute", "exposed_comm", "hidden_comm")
+    )
+    sent = round_size(math.fsum(plan.sent.values()))
+    return f"per step: {compute} compute, {exposed} exposed and {hidden} hidden communication, {sent} sent per worker"
+
+
+def round_size(size: float | None) -> str:
+    """Format bytes with three significant digits, or None as a dash."""
+    return "-" if size is None else format_size(float(f"{size:.3g}"))
 
 
 def describe_time(plan: RunEstimate, tokens: float | None) -> str:
@@ -57,7 +108,8 @@ def describe_bottleneck(plan: RunEstimate) -> list[str]:
     """Return a sentence on what limits the step, and one on the tensors that load the link concerned."""
     bottleneck, network = plan.bottleneck, plan.scenario.network
     link = _describe_link(plan, bottleneck)
-    uses_latency = bottleneck.link == "bandwidth" and not has_link_values(network, "latencies")
+    is_main_link = bottleneck.link in ("bandwidth", *network.bandwidth_overrides)
+    uses_latency = is_main_link and not has_link_values(network, "latencies")
     cause = {
         "compute": "compute",
         "bandwidth": link,
@@ -72,12 +124,15 @@ def describe_bottleneck(plan: RunEstimate) -> list[str]:
         f"{part.size / bottleneck.size:.0%} {_PAYLOADS.get(part.purpose, part.purpose)} of {part.tensors}"
         for part in bottleneck.traffic
     )
-    size = format_size(float(f"{bottleneck.size:.3g}"))
+    size = round_size(bottleneck.size)
     return [f"Bottleneck: {'the links of ' * (cause is link)}{cause}.", f"{subject} {size} per step: {parts}."]
 
 
 def _describe_link(plan: RunEstimate, bottleneck: Bottleneck) -> str:
     network = plan.scenario.network
+    if (rate := bottleneck.rate) is not None and network.trace is None:
+        keys = list_main_rates(network, plan.scenario.workers)[rate]
+        return " and ".join(_describe_rate(key, getattr(network, key), rate) for key in keys)
     overridden = bottleneck.link == "bandwidth" and [
         key for key in network.bandwidth_overrides if isinstance(getattr(network, key), tuple)
     ]
@@ -87,7 +142,15 @@ def _describe_link(plan: RunEstimate, bottleneck: Bottleneck) -> str:
         return f"topology {network.topology} with network.trace"
     if bottleneck.link in (None, "speed") or network.has_own_links:
         return f"topology {network.topology}"
-    return f"network.{bottleneck.link}={format_rate(getattr(network, str(bottleneck.link)))}"
+    value = getattr(network, str(bottleneck.link))
+    return _describe_rate(str(bottleneck.link), value, min(filter(None, value)) if isinstance(value, tuple) else value)
+
+
+def _describe_rate(key: str, value: object, rate: float) -> str:
+    if not isinstance(value, tuple):
+        return f"network.{key}={format_rate(rate)}"
+    sites = [str(number) for number, entry in enumerate(value, 1) if entry == rate]
+    return f"site{'s' * (len(sites) > 1)} {join_words(sites, limit=6)} ({format_rate(rate)} in network.{key})"
 
 
 def format_options(settings: Mapping[str, Any]) -> str:
@@ -101,4 +164,5 @@ def format_options(settings: Mapping[str, Any]) -> str:
         if isinstance(value, Mapping)
         else f"--set {shlex.quote(f'{key}={value}')}"
         for key, value in settings.items()
+        if key != "compute.groups"  # --site derives it from the other settings
     )

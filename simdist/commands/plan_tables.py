@@ -97,7 +97,7 @@ def _cells(plan: RunEstimate, plans: NamedPlans) -> Iterator[tuple[str, str, str
     for mode in dict.fromkeys(mode for entry in all_plans for mode in entry.memory.moments):
         available = mode in memory.moments
         yield "memory", f"reserved, checkpointing {mode}", _size(memory.reserved(mode)) if available else "unknown"
-    yield "memory", "device", f"{plan.scenario.compute.device} {_size(memory.device, '')}".strip()
+    yield "memory", "device", f"{plan.scenario.compute.find_device(memory.device)} {_size(memory.device, '')}".strip()
     yield "memory", "verdict", memory.verdict
 
 

@@ -37,18 +37,39 @@ def find_links(topology: Topology, network: Network, key: str = "bandwidth") -> 
     return frozenset(np.flatnonzero(probe.capacities < network.capacities).tolist())
 
 
-def scale_rates(topology: Topology, key: str, factor: float) -> dict[str, Any]:
-    """Return the field values that multiply the rates of the links of the setting ``key`` by ``factor``."""
+def scale_rates(topology: Topology, key: str, factor: float, only: float | None = None) -> dict[str, Any]:
+    """Return the field values that multiply the rates of the links of the setting ``key`` by ``factor``.
+
+    Args:
+        only: if given, other rates stay as they are.
+    """
     if key == "speed":
         return {key: (topology.speed or 1.0) * factor}
 
     def scale(rate: Any) -> Any:
         if isinstance(rate, tuple):
             return tuple(map(scale, rate))
-        return None if rate is None else rate * factor
+        return rate if rate is None or only not in (None, rate) else rate * factor
 
     keys = (key, *topology.bandwidth_overrides) if key == "bandwidth" else (key,)
     return {name: scale(getattr(topology, name, None)) for name in keys}
+
+
+def list_main_rates(topology: Topology, workers: int) -> dict[float, list[str]]:
+    """Return the rates in use of ``bandwidth`` and its overrides other than matrices, ascending, with their keys."""
+
+    def list_capacities(changes: dict[str, Any]) -> list[Any]:
+        return list(topology.model_copy(update=changes).graph(topology.hosts_needed(workers)).edges(data="bandwidth"))
+
+    rates: dict[float, list[str]] = {}
+    for key in (*topology.bandwidth_overrides, "bandwidth"):
+        value = getattr(topology, key, None)
+        if key == "bandwidth" and rates and list_capacities({}) == list_capacities({key: 2 * topology.bandwidth}):
+            continue
+        for rate in dict.fromkeys(value if isinstance(value, tuple) else [value]):
+            if isinstance(rate, float):
+                rates.setdefault(rate, []).append(key)
+    return dict(sorted(rates.items()))
 
 
 class LinkCut:

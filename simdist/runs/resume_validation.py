@@ -38,6 +38,8 @@ def check_timing_keys(keys: Iterable[str]) -> None:
                 "change "
                 f"anything else, train again with `simdist run --set {key}=...`"
             )
+        if key.startswith("compute.groups"):
+            raise InputError(f"{key}: retiming cannot divide the batch anew; expected `simdist plan` with --site")
         if key == "network.mode":
             raise InputError(f"{key}: retiming sends no data, so it cannot be paced; expected another network key")
 

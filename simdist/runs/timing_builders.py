@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from simdist.communication.algorithms import Collectives, collectives_named
 from simdist.network.network import Network
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.codec_profiles import load_codec_times
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
 from simdist.timing.shared_results import SharedResults
@@ -71,6 +74,15 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
         InputError: if a profile or straggler trace is unreadable or does not match the workers.
     """
     compute, workers = timed.compute, timed.workers
+    models = {
+        group: replace(_build_device_model(compute.resolve_group(group), workers), batch_share=group.batch_share)
+        for group in compute.groups
+    }
+    by_worker = tuple(map(models.__getitem__, compute.list_worker_groups()))
+    return replace(_build_device_model(compute, workers), by_worker=by_worker)
+
+
+def _build_device_model(compute: ComputeSettings, workers: int) -> ComputeModel:
     profile = None if compute.profile is None else read_profile(compute.profile)
     return ComputeModel(
         flops_per_second=compute.flops_per_second,

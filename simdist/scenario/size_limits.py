@@ -33,6 +33,11 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
             f"losses: got {scenario.losses.file!r}, but training computes its own losses; expected `simdist plan` to "
             "import them, or --set losses=null to train"
         )
+    if scenario.compute.groups:
+        raise InputError(
+            f"compute.groups: got {len(scenario.compute.groups)} groups, which only `simdist plan` supports; expected "
+            "[], and compute.speeds for slower workers"
+        )
     if scenario.mesh.tensor > 1:
         raise InputError(
             f"mesh.tensor: got {scenario.mesh.tensor}, but scenarios do not train with tensor parallelism; expected 1, "

@@ -18,7 +18,7 @@ from simdist.named_config import ComponentKind, make_validation_error, to_plain_
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
 from simdist.settings import Coerced, PositiveInt, Settings
-from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
+from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_device
 from simdist.timing.overlap import Overlap, overlaps
 
 NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
@@ -185,6 +185,8 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
             raise ValueError(
                 f"compute.speeds: got worker {worker} for {mesh}; expected worker indices from 0 to {timed.workers - 1}"
             )
+    if timed.compute.groups:
+        _check_worker_groups(timed)
     if timed.compute.profile is not None and not timeless:
         raise ValueError(
             f"compute.profile: got {timed.compute.profile!r} with a schedule that depends on message arrival order, "
@@ -197,3 +199,27 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
         )
     if (reason := timed.overlap.problem(timed.mesh.shards, timeless)) is not None:
         raise ValueError(f"overlap.policy: {reason}")
+
+
+def _check_worker_groups(timed: HasTimingConfig) -> None:
+    compute, size = timed.compute, timed.workers // timed.mesh.replicas
+    if (count := sum(group.workers for group in compute.groups)) != timed.workers:
+        raise ValueError(
+            f"compute.groups: got {count} workers for {timed.mesh.describe_size()}; expected {timed.workers}"
+        )
+    if compute.device != (fastest := find_fastest_device(compute.groups)):
+        raise ValueError(
+            f"compute.device: got {compute.device!r}, but compute.groups gives each worker's device; expected the "
+            f"fastest of them, {fastest!r}"
+        )
+    shares = [group.batch_share for group in compute.list_worker_groups()]
+    if any(share != shares[worker - worker % size] for worker, share in enumerate(shares)):
+        raise ValueError(
+            f"compute.groups: got different values of batch_share within a replica of {size} workers; expected one "
+            "value for each replica"
+        )
+    if compute.profile is not None:
+        raise ValueError(
+            f"compute.profile: got {compute.profile!r} with compute.groups, but a profile times one device; expected "
+            "compute.profile: null, and an mfu for each site or group"
+        )

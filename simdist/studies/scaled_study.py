@@ -7,6 +7,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
+from simdist.runs.estimate.candidates import BASELINE
 from simdist.runs.estimate.core import RunEstimate, plan
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.ranking import Ranking
@@ -43,6 +44,8 @@ def format_scaled_study(ranking: Ranking) -> str:
         InputError: if the plan has one replica, a bandwidth trace, or no traffic on the links of ``network.bandwidth``.
     """
     large, (bandwidth, latency) = ranking.baseline, find_slow_link(ranking.scenario)
+    if large.scenario.mesh != ranking.scenario.mesh:  # the baseline merged replicas to fit in memory
+        large = plan(vary_scenario(ranking.scenario, BASELINE))
     if large.scenario.mesh.replicas < 2 or not large.bottleneck_bytes_per_step:
         raise InputError(
             f"--study: got the mesh {large.scenario.mesh.shape} without replicas that communicate over slow links; "
@@ -69,7 +72,7 @@ def format_scaled_study(ranking: Ranking) -> str:
     base["network"]["speed"] = float(f"{small_transfer / transfer:.4g}")
 
     # The report treats the first method as the baseline.
-    ordered = sorted(ranking.methods, key=lambda method: method.plan is not large)
+    ordered = sorted(ranking.methods, key=lambda method: method.plan is not ranking.baseline)
     chosen = [method.candidate for method in ordered if method.candidate.study is not None]
     methods = {one.label: {**one.settings, **(one.study or {})} for one in chosen}
     rates = {label: keys.get("optimizer.lr", _BASE["optimizer"]["lr"]) for label, keys in methods.items()}

@@ -26,6 +26,7 @@ from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.background import DetachedGraph, InFlight, detach_transfers, simulate_with_background
+from simdist.timing.graph.class_closed_form import ClassEvaluator
 from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes, are_replicas_independent
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
@@ -266,6 +267,8 @@ class StepSimulator:
         if not self.network.varies:
             with suppress(WorkersDifferError):
                 return evaluate_uniform(graph, self._times, seconds, lag)
+            with suppress(WorkersDifferError):
+                return ClassEvaluator(graph, self._times, seconds, lag).run()
         return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:

@@ -49,24 +49,26 @@ def retime(
         return retime_command(place.local_folder, changes, over or [], out, place.display)
 
 
-@app.command(
-    epilog=example(
-        "simdist plan llama3.2-1b --sites 2 --link 1Gbit/s,30ms --compare",
-        "simdist plan llama3-8b --set mesh.shards=64 --over wire.grads=fp32,bf16",
-    )
-)
+@app.command(epilog=example("simdist plan llama3.2-1b --sites 2 --link 1Gbit/s,30ms --compare"))
 @handle_output
 def plan(
     model: Annotated[
         str,
-        typer.Argument(metavar="MODEL", help="A preset, Hugging Face model, scenario, study or FILE.py:FUNCTION."),
+        typer.Argument(metavar="MODEL", help="Preset, Hugging Face model, scenario or FILE.py:FN."),
     ],
     sites: Annotated[int | None, typer.Option("--sites", metavar="N", help="Sites, with one replica each.")] = None,
     gpus_per_site: Annotated[
         int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs at each site (default 8).")
     ] = None,
+    site: Annotated[
+        list[str] | None, typer.Option("--site", metavar="GPUS[,LINK]", help="A site, such as 4xa100; repeatable.")
+    ] = None,
+    cluster: Annotated[
+        Path | None, typer.Option("--cluster", metavar="FILE", help="YAML file with each site's GPUs and link.")
+    ] = None,
     link: Annotated[
-        str | None, typer.Option("--link", metavar="RATE,LATENCY", help="Link between sites; one-way latency.")
+        str | None,
+        typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link (one-way latency); also up=RATE."),
     ] = None,
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
     compare: Annotated[bool, typer.Option("--compare", help="Rank the applicable methods.")] = False,
@@ -83,14 +85,13 @@ def plan(
     engine: Annotated[
         str | None, typer.Option("--engine", metavar="NAME", help="Engine to record in the saved scenarios.")
     ] = None,
+    verbose: VERBOSE = False,
     as_json: JSON = False,
     trust: TRUST = False,
     losses: Annotated[
-        str | None, typer.Option("--losses", metavar="FILE", help="Measured loss curve to join with the plan.")
+        str | None, typer.Option("--losses", metavar="FILE", help="Measured loss curve; --loss-run NAME selects a run.")
     ] = None,
-    loss_run: Annotated[
-        str | None, typer.Option("--loss-run", metavar="NAME", help="Run to take from that file.")
-    ] = None,
+    loss_run: Annotated[str | None, typer.Option("--loss-run", metavar="NAME", hidden=True)] = None,
     loss_column: Annotated[
         str | None,
         typer.Option("--loss-column", metavar="NAME", help="Its loss; likewise --step-column and --token-column."),
@@ -107,6 +108,7 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
+        from simdist.runs.estimate.site_specs import parse_cluster
         from simdist.runs.estimate.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
         from simdist.units import parse_count
@@ -115,7 +117,10 @@ def plan(
         budget = None if tokens is None else parse_count(tokens)
     except ValueError as error:
         raise InputError(f"--tokens: {error}") from None
-    changes, layout = prepend_network(network, changes, over), SiteLayout(sites, gpus_per_site, link)
+    if site and cluster:
+        raise InputError(f"--site: got {site[0]!r} with --cluster {cluster}; expected all sites in one of them")
+    changes = prepend_network(network, changes, over)
+    layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster or site))
     curve = {
         "file": losses,
         "run": loss_run,
@@ -129,7 +134,7 @@ def plan(
     with block_bundled_imports(model, [parse_set(changes), parse_over(over or [])], trust):
         changes = collect_overrides(changes, engine)
         if not compare and study is None and utilization is None:
-            return plan_command(model, changes, over or [], out, layout, budget)
+            return plan_command(model, changes, over or [], out, layout, budget, verbose)
         from simdist.commands.plan_compare import compare_command
 
         points = resolve_plan_scenarios(model, changes, over or [], layout)
@@ -138,7 +143,7 @@ def plan(
                 "got --losses with --compare, but a curve belongs to one method; expected one plan for each curve, and "
                 "`simdist report` to compare them"
             )
-        return compare_command(points, budget, utilization, out, study)
+        return compare_command(points, budget, utilization, out, study, layout.names, verbose)
 
 
 @app.command(epilog=example("simdist report runs/first runs/second"))

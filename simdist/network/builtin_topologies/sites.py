@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import groupby, islice
+
 import networkx as nx
 
-from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
+from simdist.errors import InputError
+from simdist.network.topology import Topology, add_link, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds
 
@@ -28,9 +31,15 @@ class Sites(Topology):
         server_latency: latency between a GPU and its server's switch.
         site_bandwidth: bandwidth per direction between a GPU's NIC and its site's switch.
         site_latency: latency between a GPU's NIC and its site's switch.
+        site_sizes: number of GPUs at each site, replacing ``site_size``.
+        bandwidths: download rate of each site; a null entry uses ``bandwidth``.
+        uploads: upload rate of each site; a null entry uses ``upload``, or else the site's download rate.
+        latencies: ``latency`` of each site; the one-way latency between two sites is the mean of their entries.
+        server_bandwidths: ``server_bandwidth`` of each site.
     """
 
     has_uplinks = True
+    bandwidth_overrides = ("upload", "uploads", "bandwidths")
     topology: str = "sites"
     site_size: PositiveInt = 8
     server_size: PositiveInt = 8
@@ -38,28 +47,56 @@ class Sites(Topology):
     server_latency: Seconds = 0.3e-6
     site_bandwidth: Rate = 400e9
     site_latency: Seconds = 1e-6
+    site_sizes: tuple[PositiveInt, ...] | None = None
+    bandwidths: tuple[Rate | None, ...] | None = None
+    uploads: tuple[Rate | None, ...] | None = None
+    latencies: tuple[Seconds | None, ...] | None = None
+    server_bandwidths: tuple[Rate | None, ...] | None = None
 
     @property
     def sharing(self) -> str:
-        return f"one such uplink for the {self.site_size} GPUs of a site"
+        return "one uplink per site" if self.site_sizes else f"one such uplink for the {self.site_size} GPUs of a site"
+
+    def get_link(self, site: int) -> tuple[float, float, float]:
+        """Return a site's download and upload rates in bit/s, and its latency in seconds."""
+        download = self._get_entry("bandwidths", site, self.bandwidth)
+        upload = self._get_entry("uploads", site, self.upload or download)
+        return download, upload, self._get_entry("latencies", site, self.latency)
+
+    def _get_entry(self, key: str, site: int, default: float) -> float:
+        entries: tuple[float | None, ...] | None = getattr(self, key)
+        if entries is not None and site >= len(entries):
+            raise InputError(f"network.{key}: got {len(entries)} entries for more sites; expected one for each site")
+        return default if entries is None or (entry := entries[site]) is None else entry
+
+    def _list_slots(self, count: int) -> list[tuple[int, int]]:
+        """Return the site of each GPU, and its index there."""
+        if self.site_sizes is None:
+            return [divmod(index, self.site_size) for index in range(count)]
+        if count > sum(self.site_sizes):
+            raise InputError(f"network.site_sizes: got {list(self.site_sizes)}; expected {count} GPUs in total")
+        return list(islice(((site, gpu) for site, size in enumerate(self.site_sizes) for gpu in range(size)), count))
 
     def graph(self, hosts: int) -> nx.DiGraph[str]:
         graph: nx.DiGraph[str] = nx.DiGraph()
-        for index, (gpu, (server, _)) in enumerate(zip(self.hosts(hosts), self.servers(hosts), strict=True)):
+        sites = [site for site, _ in self._list_slots(hosts)]
+        for site, gpu, (server, _) in zip(sites, self.hosts(hosts), self.servers(hosts), strict=True):
             # NVLink has no packet headers, so cancel the ``mtu`` overhead that is applied to all links.
-            add_link(graph, gpu, server, self.server_bandwidth / self.efficiency, self.server_latency)
-            add_link(graph, gpu, f"site{index // self.site_size}", self.site_bandwidth, self.site_latency)
-        for index in range(-(-hosts // self.site_size)):
-            graph.add_edge(f"site{index}", "wan", bandwidth=self.upload or self.bandwidth, latency=self.latency / 2)
-            graph.add_edge("wan", f"site{index}", bandwidth=self.bandwidth, latency=self.latency / 2)
+            rate = self._get_entry("server_bandwidths", site, self.server_bandwidth) / self.efficiency
+            add_link(graph, gpu, server, rate, self.server_latency)
+            add_link(graph, gpu, f"site{site}", self.site_bandwidth, self.site_latency)
+        for site in dict.fromkeys(sites):
+            download, upload, latency = self.get_link(site)
+            graph.add_edge(f"site{site}", "wan", bandwidth=upload, latency=latency / 2)
+            graph.add_edge("wan", f"site{site}", bandwidth=download, latency=latency / 2)
         return graph
 
     def hosts(self, count: int) -> tuple[str, ...]:
         return tuple(f"{server}/gpu{gpu}" for server, gpu in self.servers(count))
 
     def servers(self, count: int) -> tuple[tuple[str, int], ...]:
-        slots = (divmod(index, self.site_size) for index in range(count))
+        slots = self._list_slots(count)
         return tuple((f"site{site}/server{gpu // self.server_size}", gpu % self.server_size) for site, gpu in slots)
 
     def clusters(self, count: int) -> tuple[tuple[str, ...], ...]:
-        return group_consecutive_hosts(self.hosts(count), self.site_size)
+        return tuple(tuple(hosts) for _, hosts in groupby(self.hosts(count), lambda host: host.partition("/")[0]))

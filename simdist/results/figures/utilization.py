@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,6 +27,7 @@ def plot_utilization(
     target: float,
     conditions: str,
     one_site: Mapping[float, float] | None = None,
+    order: Sequence[str] = (),
 ) -> Figure:
     """Draw each method's compute utilization against the bandwidth of the slow links.
 
@@ -35,10 +36,12 @@ def plot_utilization(
         bandwidth: the cluster's own bandwidth, which is marked like the ``target`` utilization.
         conditions: what is held constant, for the axis label.
         one_site: by bandwidth, the utilization at which the cluster is as fast as one of its sites alone.
+        order: all methods that may occur. A method's position here sets its style, whatever its rank.
     """
     figure, (axes,) = new_figure(3.9)
-    styles = line_styles(list(curves))
-    for label in list(curves)[len(LINE_STYLES) :]:  # these would repeat the first styles
+    known = list(dict.fromkeys((*order, *curves)))
+    styles = line_styles(list(curves), list(map(known.index, curves)))
+    for label in curves.keys() & known[len(LINE_STYLES) :]:  # these would repeat the first styles
         styles[label] = replace(styles[label], color="#AAAAAA")
     for label, curve in curves.items():
         axes.plot(list(curve), list(curve.values()), label=label, **styles[label].keywords())

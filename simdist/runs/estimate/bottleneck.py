@@ -14,10 +14,11 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from simdist.network import Star
-from simdist.network.bottleneck_links import scale_rates
+from simdist.network.bottleneck_links import list_main_rates, scale_rates
 from simdist.runs.estimate.retiming import RecordedSteps, change_network, retime_step
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.link_rates import UNLIMITED_SPEED, UNLIMITED_WINDOW, get_other_rate_settings
+from simdist.timing.shared_results import SharedResults
 
 if TYPE_CHECKING:
     from simdist.communication.ledger import Ledger
@@ -29,6 +30,8 @@ Limit = Literal["compute", "bandwidth", "window", "latency", "waiting"]
 MIN_EXPOSED_FRACTION = 0.1
 #: Tensors with less than this fraction of a link's bytes are not listed.
 MIN_TRAFFIC_FRACTION = 0.05
+#: How many of the lowest rates are relieved in turn, and the fraction of a step below which a saving counts as none.
+_MAX_RATES, _MIN_SAVING = 4, 1e-3
 #: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
 _NAME_TAIL = re.compile(r"(?<=\.)\d+(\..*)?$|:.*$")
 
@@ -78,12 +81,14 @@ class Bottleneck:
             if no such link carries traffic.
         size: bytes per step on these links, summed over workers.
         traffic: the largest parts of ``size``, in descending order.
+        rate: the rate of ``link`` that is meant, in bit/s, if the slow links differ by direction or site.
     """
 
     limit: Limit
     link: str | None
     size: float
     traffic: tuple[Traffic, ...]
+    rate: float | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as plain data."""
@@ -95,10 +100,18 @@ class Bottleneck:
         return {"limit": self.limit, "link": link, "bytes_per_step": self.size, "traffic": tensors}
 
 
-def find_bottleneck(plan: TimedSteps) -> Bottleneck:
-    """Find what limits the step time of ``plan``."""
+def find_bottleneck(plan: TimedSteps, shared: SharedResults | None = None) -> Bottleneck:
+    """Find what limits the step time of ``plan``, reusing the task graphs in ``shared``."""
+    graphs = (shared or SharedResults()).graphs
+
+    def retime(scenario: Scenario) -> float:
+        return retime_step(plan, scenario, SharedResults(graphs))
+
     topology = plan.scenario.network
     rates = {"bandwidth": topology.bandwidth, **get_other_rate_settings(topology)}
+    for key, entries in rates.items():
+        if isinstance(entries, tuple):  # one rate per site
+            rates[key] = min((rate for rate in entries if isinstance(rate, float)), default=None)
     # ``upload`` belongs to the links of ``bandwidth``, and ``speed`` selects all links, such as those of a file.
     keys = [key for key, rate in rates.items() if isinstance(rate, float) and key not in topology.bandwidth_overrides]
     network = topology.network(plan.scenario.workers)
@@ -121,16 +134,38 @@ def find_bottleneck(plan: TimedSteps) -> Bottleneck:
         if not used and count("speed"):
             yield "speed"
 
-    limit, link = _find_limit(plan, list_used_links)
+    limit, link = _find_limit(plan, list_used_links, retime)
     link = link or next(list_used_links(), None)
     sizes = count(link) if link else Counter()
     total = sum(sizes.values())
     parts = [(group, size) for group, size in sizes.most_common(3) if size >= MIN_TRAFFIC_FRACTION * total]
     traffic = tuple(Traffic(*group, size / len(plan.ops)) for group, size in parts or sizes.most_common(1))
-    return Bottleneck(limit, link, total / len(plan.ops), traffic)
+    rate = None
+    if link == "bandwidth" and any(getattr(topology, key, None) for key in topology.bandwidth_overrides):
+        link, rate = _find_limiting_rate(plan, retime if limit == "bandwidth" else None)
+    return Bottleneck(limit, link, total / len(plan.ops), traffic, rate)
 
 
-def _find_limit(plan: TimedSteps, list_links: Callable[[], Iterator[str]]) -> tuple[Limit, str | None]:
+def _find_limiting_rate(plan: TimedSteps, retime: Callable[[Scenario], float] | None) -> tuple[str, float | None]:
+    """Return the setting and rate, among directions and sites, whose relief saves the most time, or else the lowest."""
+    scenario = plan.scenario
+    keys = list_main_rates(scenario.network, scenario.workers)
+    if list(keys.values()) == [["bandwidth"]]:
+        return "bandwidth", None
+    best, most = min(keys), _MIN_SAVING * plan.step_seconds
+    if retime is not None and len(keys) > 1:
+        for rate in list(keys)[:_MAX_RATES]:
+            faster = change_network(scenario, **scale_rates(scenario.network, "bandwidth", UNLIMITED_SPEED, rate))
+            if (saving := plan.step_seconds - retime(faster)) > most:
+                best, most = rate, saving
+            if most >= plan.split["exposed_comm_seconds"] / 2:
+                break
+    return keys[best][0], best
+
+
+def _find_limit(
+    plan: TimedSteps, list_links: Callable[[], Iterator[str]], retime: Callable[[Scenario], float]
+) -> tuple[Limit, str | None]:
     """Return the constraint whose removal saves the most time, and its link setting if it is a bandwidth."""
     scenario, step, exposed = plan.scenario, plan.step_seconds, plan.split["exposed_comm_seconds"]
     if exposed <= MIN_EXPOSED_FRACTION * step:
@@ -138,13 +173,13 @@ def _find_limit(plan: TimedSteps, list_links: Callable[[], Iterator[str]]) -> tu
     savings: dict[tuple[Limit, str | None], float] = {}
     for key in list_links():
         faster = change_network(scenario, **scale_rates(scenario.network, key, UNLIMITED_SPEED))
-        savings["bandwidth", key] = step - retime_step(plan, faster)
+        savings["bandwidth", key] = step - retime(faster)
         if savings["bandwidth", key] >= exposed / 2:
             return "bandwidth", key
     unlimited = change_network(scenario, window=UNLIMITED_WINDOW)
-    instant = retime_step(plan, scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}))
-    savings["window", None] = step - retime_step(plan, unlimited)
-    unthrottled = retime_step(plan, change_network(unlimited, speed=UNLIMITED_SPEED))
+    instant = retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}))
+    savings["window", None] = step - retime(unlimited)
+    unthrottled = retime(change_network(unlimited, speed=UNLIMITED_SPEED))
     # Link rates and the window hide each other if they are close, so the tightest is credited with their joint saving.
     savings[max(savings, key=savings.__getitem__)] = step - unthrottled
     savings["latency", None] = unthrottled - instant

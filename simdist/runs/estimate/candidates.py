@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from simdist.runs.estimate.batch_split import MAX_ACCUMULATE, count_micro_batches, reset_shares
 from simdist.scenario import Scenario
 
 #: The sections that define a method. A candidate resets them, and inherits all other settings.
 BASELINE: dict[str, Any] = {"optimizer": {"name": "adamw", "lr": 1e-3}, "schedule": "every_step", "compression": {}}
 #: Tokens per step of the large-batch baseline, at most.
 LARGE_BATCH = 2**22
-#: The large-batch and one-site rows accumulate at most this many micro-batches, because each one is planned.
-MAX_ACCUMULATE = 32
 
 
 @dataclass(frozen=True)
@@ -93,6 +93,13 @@ CANDIDATES = (
     Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
     Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
 )
+_LARGE_BATCH_LABEL, _PIPELINE_LABEL = "AdamW, bf16, large batch", "AdamW, pipeline"
+#: All labels, in the order that gives each its line style. The baseline's variants come last.
+LABELS = (
+    *sorted((one.label for one in CANDIDATES), key=lambda label: label.startswith("AdamW, ")),
+    _LARGE_BATCH_LABEL,
+    _PIPELINE_LABEL,
+)
 
 
 def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iterator[Candidate]:
@@ -104,10 +111,13 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
     mesh = scenario.mesh
     yield from (candidate for candidate in CANDIDATES if mesh.replicas > 1 or not candidate.across_replicas)
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
+    if any(group.batch_share < 1 for group in scenario.compute.groups):
+        accumulate -= accumulate % scenario.accumulate  # the shares stay whole examples
     if mesh.replicas > 1 and accumulate > scenario.accumulate:
         large = {"wire.grads": "bf16", "accumulate": accumulate, "accumulate_sync": "last"}
-        yield Candidate("AdamW, bf16, large batch", large, None, study=None)
+        yield Candidate(_LARGE_BATCH_LABEL, large, None, study=None)
     if mesh.replicas > 1 and mesh.stages == 1:
         # One stage replaces each replica, and more micro-batches keep the global batch the same.
-        stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": scenario.accumulate * mesh.replicas}
-        yield Candidate("AdamW, pipeline", stages, None, study=None, exact=True)
+        count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
+        stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
+        yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)

@@ -25,8 +25,9 @@ from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
+from simdist.runs.estimate.batch_split import count_micro_batches
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
-from simdist.runs.estimate.memory import FootprintFn, PeakMemory, estimate_memory, estimate_stage_memory
+from simdist.runs.estimate.memory import FootprintFn, PeakMemory, estimate_job_memory
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
 from simdist.runs.estimate.step_range import estimate_step_range
 from simdist.runs.estimate.steps import (
@@ -46,6 +47,7 @@ from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.compute.useful_work import useful_seconds
+from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 from simdist.units import SECONDS_PER_DAY, format_size, format_time
 from simdist.workloads.workload import Task, Unit
@@ -74,6 +76,7 @@ class RunEstimate:
         bottleneck_bytes_per_step: bytes that all workers send over links whose rate is ``network.bandwidth``; None if
             there are none.
         largest_parameters: by FSDP unit, the names of the parameters with at least 5 % of its elements.
+        held: bytes that persist between steps, by category, for each worker or for one that stands for all.
     """
 
     scenario: Scenario
@@ -90,6 +93,7 @@ class RunEstimate:
     otherwise: tuple[str, float] | None = None
     bottleneck_bytes_per_step: float | None = None
     largest_parameters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    held: Sequence[Mapping[str, float]] = ()
 
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
@@ -200,9 +204,11 @@ class RunEstimate:
         """The fraction of step time that workers spend in the model's forward and backward passes."""
         useful = useful_seconds(self.ops, model := build_compute(self.scenario)) / self.steps
         if isinstance(log := self.recording, EventLog) and self.scenario.mesh.stages > 1:
-            stages = self.scenario.mesh.shape.group("stages", 0)
-            steps = ([tuple(log.waves[i] for i in waves) for _, waves in log.iter_steps(worker)] for worker in stages)
-            useful = math.fsum(useful_seconds(ops, model) for ops in steps) / len(stages) / self.steps
+            mesh, by_stage = self.scenario.mesh.shape, []
+            for first in mesh.group("stages", 0):
+                ops = [tuple(log.waves[i] for i in waves) for _, waves in log.iter_steps(first)]
+                by_stage.append(useful_seconds(ops, model, workers=mesh.group("stage_workers", first)))
+            useful = math.fsum(by_stage) / len(by_stage) / self.steps
         return useful / self.step_seconds if self.step_seconds else 0.0
 
     @property
@@ -218,6 +224,7 @@ class RunEstimate:
             "schedule": self.scenario.schedule.name,
             "parameters": self.parameters,
             "samples_per_worker": self.samples,
+            "global_batch": self.global_batch,
             "step_seconds": self.step_seconds,
             "step_seconds_range": list(self.step_range),
             "step_seconds_with": {f"wire.grads={self.otherwise[0]}": self.otherwise[1]} if self.otherwise else {},
@@ -250,6 +257,8 @@ class SimulatorCache:
 
     def __init__(self) -> None:
         self.shapes = MetaShapeCache()
+        #: The task graphs and collective durations of the latest step-time model.
+        self.shared = SharedResults()
         self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
         self._models: list[tuple[object, Task, FootprintFn]] = []
 
@@ -274,7 +283,8 @@ class SimulatorCache:
         """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
         settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
         if self._latest is None or self._latest[0] != settings:
-            self._latest = settings, build_step_simulator(scenario)
+            self.shared = SharedResults()
+            self._latest = settings, build_step_simulator(scenario, shared=self.shared)
         return self._latest[1]
 
 
@@ -303,12 +313,10 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         if simulator
         else estimate_per_worker_steps(scenario, job)
     )
+    stage, memory = estimate_job_memory(scenario, measure, job, held, ops)
     if job.stages:
-        stage, memory = estimate_stage_memory(scenario, measure, job, held, ops)
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
-    else:
-        memory = estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task is only one worker's part
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
@@ -326,13 +334,13 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         notes,
         bottleneck_bytes_per_step=slow_link_bytes,
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
+        held=held,
     )
 
 
 def count_global_batch(scenario: Scenario, micro_batch: int) -> int:
     """Return the size of one step's batch over all workers, given that of one worker's micro-batch."""
-    trainers = (scenario.mesh.replicas - scenario.schedule.server_replicas) * scenario.mesh.shards
-    return micro_batch * scenario.accumulate * trainers
+    return round(micro_batch * count_micro_batches(scenario))
 
 
 def _list_largest_parameters(unit: Unit) -> tuple[str, ...]:

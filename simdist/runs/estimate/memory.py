@@ -118,6 +118,15 @@ class PeakMemory:
         }
 
 
+def estimate_job_memory(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> tuple[int, PeakMemory]:
+    """Return :func:`estimate_stage_memory` for a pipeline, and otherwise 0 and the largest worker's estimate."""
+    if job.stages:
+        return estimate_stage_memory(scenario, measure, job, held, ops)
+    return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+
+
 def estimate_memory(
     scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
@@ -146,13 +155,15 @@ def estimate_memory(
             update=_peak_optimizer_bytes(ops),
         )
         moments[mode] = residence.snapshots()
-    return PeakMemory(dict(held), moments, scenario.activation_checkpointing, scenario.compute.memory_bytes, known)
+    return PeakMemory(
+        dict(held), moments, scenario.activation_checkpointing, scenario.compute.smallest.memory_bytes, known
+    )
 
 
 def estimate_stage_memory(
     scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> tuple[int, PeakMemory]:
-    """Return the pipeline stage whose workers need the most memory, and its estimate.
+    """Return the pipeline stage whose workers fill the most of their memory, and its estimate.
 
     Args:
         held: bytes that persist between steps, by worker and category.
@@ -162,13 +173,16 @@ def estimate_stage_memory(
     chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
     footprints = {mode: measure(working, mode) for mode in CHECKPOINTING_MODES}
     modes = [mode for mode in CHECKPOINTING_MODES if footprints[mode] is not None or mode == chosen]
-    estimates = []
+    estimates, groups = [], scenario.compute.list_worker_groups()
     for index, first in enumerate(mesh.group("stages", 0)):
         stage, ahead = job.restrict_to_stage(index), scenario.overlap.gathered_ahead
         moments = {mode: track_stage_memory(stage, footprints[mode], widths, ahead, update) for mode in modes}
-        most = max((held[worker] for worker in mesh.group("stage_workers", first)), key=lambda x: sum(x.values()))
-        estimates.append(PeakMemory(most, moments, chosen, scenario.compute.memory_bytes, bool(footprints[chosen])))
-    return max(enumerate(estimates), key=lambda entry: entry[1].reserved())
+        workers = mesh.group("stage_workers", first)
+        most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
+        own = tuple(groups[worker] for worker in workers) if groups else ()
+        device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
+        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints[chosen])))
+    return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:

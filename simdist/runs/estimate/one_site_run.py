@@ -42,6 +42,8 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
         raise InputError("all workers are at one site already")
     if site.keys() & {"mesh.shards", "mesh.stages", "mesh.tensor"}:
         raise InputError("a replica's workers do not fit one site")
+    if any(group.batch_share < 1 for group in scenario.compute.groups):
+        raise InputError("the sites have unequal shares of the batch")
     factor, uneven = divmod(scenario.mesh.replicas, site["mesh.replicas"])
     if uneven:
         raise InputError(f"the batch does not divide among the {site['mesh.replicas']} replicas of one site")
@@ -55,7 +57,7 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
         recorded, steps = plan_whole_run(alone, build_meta_task(override(alone, {"steps": 1})))
         if recorded.bottleneck_bytes_per_step:
             raise InputError("the links within a site are slow links too")
-        if recorded.memory.device is None or recorded.memory.reserved() <= recorded.memory.device:
+        if recorded.memory.fits():
             return OneSiteTimes(alone.workers, steps.simulate_times(alone)[0]["simulated_seconds"])
     raise InputError(
         f"the run does not fit one site, where it needs {format_size(recorded.memory.reserved())} per worker"

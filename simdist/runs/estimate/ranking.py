@@ -13,13 +13,15 @@ from typing import Any, NamedTuple, TypeAlias
 
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
-from simdist.runs.estimate.bottleneck import Bottleneck
-from simdist.runs.estimate.candidates import BASELINE, MAX_ACCUMULATE, Candidate, list_candidates
+from simdist.machine.gc_control import disable_full_gc
+from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
+from simdist.runs.estimate.candidates import BASELINE, Candidate, list_candidates
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.one_site import build_one_site_overrides
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
+from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.scenario import Scenario
 from simdist.timing.shared_results import SharedResults
 
@@ -58,6 +60,7 @@ class RankedMethod:
         curve: compute utilization by the rate of the slow links in bit/s.
         break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
             It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
+        fit: the result of the search for a layout that fits. ``plan`` uses that layout, if there is one.
     """
 
     candidate: Candidate
@@ -66,6 +69,17 @@ class RankedMethod:
     curve: Mapping[float, float]
     bottleneck: Bottleneck
     break_even_token_factor: float | None = None
+    fit: MemoryFit | None = None
+
+    @property
+    def layout(self) -> dict[str, Any]:
+        """The overrides that make the method fit in memory; empty if it needs none, or none suffice."""
+        return self.fit.settings if self.fit and self.fit.plan else {}
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The overrides of the method and its layout."""
+        return {**self.candidate.settings, **self.layout}
 
     @property
     def published(self) -> PublishedLoss | None:
@@ -81,7 +95,8 @@ class RankedMethod:
         memory, published = self.plan.memory, self.published
         return {
             "method": self.candidate.label,
-            "settings": dict(self.candidate.settings),
+            "settings": self.settings,
+            "memory_fit": self.fit and self.fit.to_dict(),
             "schedule": self.plan.scenario.schedule.name,
             "step_seconds": self.plan.step_seconds,
             "step_seconds_range": list(self.plan.step_range),
@@ -109,6 +124,8 @@ class Ranking:
         baseline: the estimate for AdamW with gradients averaged in every step.
         utilization: the target compute utilization.
         left_out: the reason why each remaining method cannot be planned, by label.
+        best_site: the index of the site that the one-site row uses.
+        unhelpful_sites: of unequal sites, those that the fastest method across sites does not need.
     """
 
     scenario: Scenario
@@ -116,6 +133,8 @@ class Ranking:
     baseline: RunEstimate
     utilization: float
     left_out: Mapping[str, str]
+    best_site: int | None = None
+    unhelpful_sites: UnhelpfulSites | None = None
 
     @property
     def one_site(self) -> RankedMethod | None:
@@ -129,14 +148,22 @@ class Ranking:
             "tokens": tokens,
             "target_utilization": self.utilization,
             "left_out": dict(self.left_out),
+            "best_site": self.best_site,
+            "unhelpful_sites": self.unhelpful_sites and self.unhelpful_sites._asdict(),
         }
 
 
-def rank_methods(scenario: Scenario, utilization: float = DEFAULT_UTILIZATION) -> Ranking:
+@disable_full_gc()
+def rank_methods(
+    scenario: Scenario,
+    utilization: float = DEFAULT_UTILIZATION,
+    on_plan: Callable[[str, RunEstimate], None] | None = None,
+) -> Ranking:
     """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
 
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
+        on_plan: called with each method's label and estimate as soon as it is known.
 
     Raises:
         InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
@@ -144,65 +171,51 @@ def rank_methods(scenario: Scenario, utilization: float = DEFAULT_UTILIZATION) -
     if not 0 < utilization < 1:
         raise InputError(f"--utilization: got {utilization!r}; expected a fraction between 0 and 1, such as 0.8")
     base, simulators = vary_scenario(scenario, BASELINE), SimulatorCache()
-    started: list[tuple[Candidate, RunEstimate, Callable[[], _Analysis]]] = []
+    started: list[tuple[Candidate, RunEstimate, MemoryFit, Callable[[], _Analysis]]] = []
     left_out: dict[str, str] = {}
 
-    def start_analysis(candidate: Candidate, estimate: RunEstimate) -> None:
+    def start_analysis(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit | None = None) -> RunEstimate:
+        fit = fit or fit_memory(estimate, simulators)
+        estimate = fit.plan or estimate
+        if on_plan is not None:
+            on_plan(candidate.label, estimate)
         # The searches take about as long as the plans, so they run on another core while the next method is planned.
         wait = start_forked(partial(_analyze, candidate, estimate, utilization, simulators))
-        started.append((candidate, estimate, wait))
+        started.append((candidate, estimate, fit, wait))
+        return estimate
 
-    baseline = plan(base, simulators)
-    first, *others = list_candidates(scenario, baseline.global_batch)
-    start_analysis(first, baseline)
+    plain = plan(base, simulators)
+    first, *others = list_candidates(base, plain.global_batch)
+    baseline, scenarios = start_analysis(first, plain), {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
-            if all(_describe_method(varied) != _describe_method(known.scenario) for _, known, _ in started):
+            if _describe_method(varied) not in map(_describe_method, scenarios.values()):
                 start_analysis(candidate, plan(varied, simulators))
+                scenarios[candidate.label] = varied
         except InputError as error:
             left_out[candidate.label] = str(error)
-    reference = None
+    winner, fastest, *_ = min(started, key=lambda entry: _rank_plan(entry[1]))
+    alone = unhelpful = None
     try:
-        if alone := _plan_one_site(baseline, simulators):
-            start_analysis(*alone)
-            _, reference = alone
+        if plain.bottleneck_bytes_per_step or base.network.has_own_links:
+            alone = plan_best_site(base, simulators)
     except InputError as error:
         left_out[ONE_SITE] = str(error)
-    methods = [RankedMethod(candidate, estimate, *wait()) for candidate, estimate, wait in started]
-    if reference is not None and not exceeds_memory(reference):
-        days = reference.count_days(1)
+    if alone is not None:
+        start_analysis(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+    if fastest.memory.fits() and has_unequal_sites(base):
+        unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, simulators)
+    methods = [RankedMethod(candidate, estimate, *wait(), fit=fit) for candidate, estimate, fit, wait in started]
+    if alone is not None and alone.fit.plan is not None:
+        days = alone.fit.plan.count_days(1)
         methods = [replace(method, break_even_token_factor=days / method.plan.count_days(1)) for method in methods]
-    ranked = sorted(methods, key=lambda method: (exceeds_memory(method.plan), method.plan.count_days(1)))
-    return Ranking(scenario, tuple(ranked), baseline, utilization, left_out)
+    ranked = sorted(methods, key=lambda method: _rank_plan(method.plan))
+    return Ranking(scenario, tuple(ranked), baseline, utilization, left_out, alone.site if alone else None, unhelpful)
 
 
-def _plan_one_site(baseline: RunEstimate, simulators: SimulatorCache) -> tuple[Candidate, RunEstimate] | None:
-    """Plan the baseline on one site, accumulating toward the cluster's global batch if memory allows.
-
-    Returns None if the cluster has no part without slow links, as in a fat tree, or is one site already.
-    """
-    base = baseline.scenario
-    uses_slow_links = baseline.bottleneck_bytes_per_step or base.network.has_own_links
-    if not uses_slow_links or (settings := build_one_site_overrides(base)) is None:
-        return None
-    site = vary_scenario(base, settings).mesh
-    matching = base.accumulate * base.mesh.replicas * base.mesh.shards // (site.replicas * site.shards)
-    accumulate = max(1, min(matching, max(base.accumulate, MAX_ACCUMULATE)))
-    # Accumulation keeps unsharded gradients, so a model may fit only with the cluster's own setting, or with none.
-    for count in sorted({accumulate, min(accumulate, base.accumulate), 1}, reverse=True):
-        chosen = {**settings, "accumulate": count, "accumulate_sync": base.accumulate_sync if count > 1 else "last"}
-        estimate = plan(vary_scenario(base, chosen), simulators)
-        if not exceeds_memory(estimate):
-            break
-    if estimate.bottleneck_bytes_per_step:
-        return None
-    return Candidate(ONE_SITE, chosen, None, study=None, exact=True), estimate
-
-
-def exceeds_memory(estimate: RunEstimate) -> bool:
-    """Return whether a worker needs more memory than its device has."""
-    return bool(estimate.memory.device and estimate.memory.reserved() > estimate.memory.device)
+def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:
+    return not estimate.memory.fits(), estimate.count_days(1)
 
 
 def _describe_method(scenario: Scenario) -> tuple[object, ...]:
@@ -216,17 +229,20 @@ def _analyze(candidate: Candidate, estimate: RunEstimate, utilization: float, si
         target = _find_target_setting(candidate, estimate, utilization, simulators)
     except InputError:  # another rank or interval cannot be planned for this model
         target = None
-    return target, _trace_utilization(estimate), estimate.bottleneck
+    shared = SharedResults(simulators.shared.graphs)  # all rows have the same overlap policy
+    return target, _trace_utilization(estimate, shared), find_bottleneck(estimate, shared)
 
 
-def _trace_utilization(estimate: RunEstimate) -> dict[float, float]:
-    scenario, shared = estimate.scenario, SharedResults()
-    useful = estimate.utilisation * estimate.step_seconds
+def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
+    scenario, useful = estimate.scenario, estimate.utilisation * estimate.step_seconds
     rate, _ = find_slow_link(scenario)
-    return {
-        rate * factor: useful / retime_step(estimate, scale_slow_links(scenario, factor), shared)
-        for factor in CURVE_FACTORS
-    }
+
+    def estimate_seconds(factor: float) -> float:
+        if factor == 1 or (estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links):
+            return estimate.step_seconds
+        return retime_step(estimate, scale_slow_links(scenario, factor), shared)
+
+    return {rate * factor: useful / estimate_seconds(factor) for factor in CURVE_FACTORS}
 
 
 def _find_target_setting(

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.runs.estimate.core import RunEstimate, estimate_step_seconds
-from simdist.runs.estimate.model_scenarios import count_plan_steps
+from simdist.network.bottleneck_links import scale_rates
+from simdist.runs.estimate.bottleneck import Bottleneck
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache
+from simdist.runs.estimate.core import plan as estimate_run
+from simdist.runs.estimate.memory_fit import change_plan
 from simdist.scenario import Scenario
-from simdist.scenario.overrides import override
 from simdist.units import format_rate
 
 #: A remedy must raise the throughput by at least this factor.
@@ -32,21 +34,21 @@ class Remedy(NamedTuple):
     speedup: float
 
 
-def find_remedy(plan: RunEstimate) -> Remedy | None:
-    """Return the most specific change that relieves the plan's bottleneck, or None if it is compute-bound."""
+def find_remedy(plan: RunEstimate, simulators: SimulatorCache | None = None) -> Remedy | None:
+    """Return the most specific change that relieves the plan's bottleneck, or None if it is compute-bound.
+
+    If the plan fits in memory, so does the change.
+    """
     for settings in _list_changes(plan):
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # these would concern settings that the user did not give
-                changed = override(plan.scenario, settings)
-                if count_plan_steps(changed) != count_plan_steps(plan.scenario):
-                    changed = override(changed, {"steps": count_plan_steps(changed)})
-                seconds = estimate_step_seconds(changed)
+                changed = estimate_run(change_plan(plan.scenario, settings), simulators)
         except InputError:  # the change does not apply to this method or model
             continue
-        speedup = plan.step_seconds / seconds * changed.accumulate / plan.scenario.accumulate
-        if speedup >= MIN_SPEEDUP:
-            return Remedy(settings, seconds, speedup)
+        speedup = plan.step_seconds / changed.step_seconds * changed.scenario.accumulate / plan.scenario.accumulate
+        if speedup >= MIN_SPEEDUP and (changed.memory.fits() or not plan.memory.fits()):
+            return Remedy(settings, changed.step_seconds, speedup)
     return None
 
 
@@ -66,10 +68,10 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
         if isinstance(every := getattr(scenario.schedule, "every", None), int) and scenario.lockstep:
             yield {"schedule.every": _FACTOR * every}
     if bottleneck.limit == "bandwidth" and not scenario.lockstep:
-        yield from _list_faster_links(scenario, bottleneck.link)  # cheaper to plan than more micro-batches
+        yield from _list_faster_links(scenario, bottleneck)  # cheaper to plan than more micro-batches
     yield {"accumulate": _FACTOR * scenario.accumulate}
     if bottleneck.limit == "bandwidth":
-        yield from _list_faster_links(scenario, bottleneck.link)
+        yield from _list_faster_links(scenario, bottleneck)
 
 
 def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
@@ -104,7 +106,11 @@ def _list_lower_ranks(section: str, method: object) -> Iterator[dict[str, Any]]:
             yield {f"{section}.{key}": max(1, value // _FACTOR) if isinstance(value, int) else value / _FACTOR}
 
 
-def _list_faster_links(scenario: Scenario, link: str | None) -> Iterator[dict[str, Any]]:
-    if link not in (None, "speed"):
-        yield {f"network.{link}": format_rate(_FACTOR * getattr(scenario.network, str(link)))}
+def _list_faster_links(scenario: Scenario, bottleneck: Bottleneck) -> Iterator[dict[str, Any]]:
+    if bottleneck.link is not None and bottleneck.link != "speed":
+        link = "bandwidth" if bottleneck.rate else bottleneck.link
+        rates = scale_rates(scenario.network, link, _FACTOR, bottleneck.rate)
+        changed = {key: rate for key, rate in rates.items() if rate != getattr(scenario.network, key, None)}
+        if all(isinstance(rate, float) for rate in changed.values()):
+            yield {f"network.{key}": format_rate(rate) for key, rate in changed.items()}
     yield {"network.speed": _FACTOR * (scenario.network.speed or 1.0)}

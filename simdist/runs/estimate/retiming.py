@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.communication.event_log import EventLog
 from simdist.network.bottleneck_links import scale_rates
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.timing.lockstep_clock import LockstepClock
@@ -44,6 +46,10 @@ def find_slow_link(scenario: Scenario) -> tuple[float, float]:
     """Return the slow links' rate in bit/s and latency in seconds; the worst ones if each link has its own."""
     network = scenario.network
     rate, latency = network.bandwidth, network.latency
+    if isinstance(network, Sites):
+        sites = range(len(network.clusters(network.hosts_needed(scenario.workers))))
+        downloads, _, latencies = zip(*map(network.get_link, sites), strict=True)
+        return min(downloads), fmean(sorted(latencies)[-2:])
     links = [data for _, _, data in network.graph(network.hosts_needed(scenario.workers)).edges(data=True)]
     if has_link_values(network, "bandwidths"):
         rate = min((link["bandwidth"] for link in links), default=rate)

@@ -100,17 +100,20 @@ class EventStepTimes:
 
     def useful_seconds(self, model: ComputeModel, checkpointed: bool) -> float:
         """Return the mean seconds per step and worker in forward and backward passes; see :func:`useful_seconds`."""
-        nominal = replace(model, slowness=(1.0,), stragglers=None)
+        nominal = replace(model, slowness=(1.0,) * model.workers, stragglers=None)
         computes = [any(isinstance(op, ComputeOp) for op in wave) for wave in self._waves]
 
         @cache
-        def useful(waves: tuple[int, ...]) -> float:
-            return useful_seconds([tuple(self._waves[wave] for wave in waves)], nominal, checkpointed=checkpointed)
+        def useful(waves: tuple[int, ...], worker: int) -> float:
+            step = tuple(self._waves[wave] for wave in waves)
+            return useful_seconds([step], nominal, checkpointed=checkpointed, workers=[worker])
 
         by_step = [
             math.fsum(
-                useful(tuple(filter(computes.__getitem__, waves))) * slowness / model.workers
-                for waves, slowness in zip(issued, model.slowness_at_step(step), strict=True)
+                useful(tuple(filter(computes.__getitem__, waves)), worker if model.by_worker else 0)
+                * slowness
+                / model.workers
+                for worker, (waves, slowness) in enumerate(zip(issued, model.slowness_at_step(step), strict=True))
             )
             for step, issued in enumerate(self._issued[: None if self._drains else self.simulated_steps], 1)
         ]

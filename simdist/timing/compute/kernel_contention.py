@@ -41,15 +41,17 @@ class ContentionModel:
         self._varies = network.varies
         self._planner = planner
         self._compute = compute
+        self._kernels: dict[tuple[str, str, int, int], float] = {}
         self._durations: dict[tuple[str, str, int, int], float] = {}
 
     def kernel_seconds(self, task: GraphTask) -> float:
         """Return the seconds of compute time that a collective's GPU kernels take from each of its workers."""
         op = task.collective
         assert op is not None
-        return self._share(op.axis, op.op, op.root, task.payload_bytes) * self._seconds(
-            op.axis, op.op, task.payload_bytes, op.root
-        )
+        key = op.axis, op.op, task.payload_bytes, op.root
+        if key not in self._kernels:
+            self._kernels[key] = self._share(op.axis, op.op, op.root, task.payload_bytes) * self._seconds(*key)
+        return self._kernels[key]
 
     def _share(self, axis: str, op: str, root: int, payload_bytes: int) -> float:
         share, links = self._compute.contention, self._compute.links

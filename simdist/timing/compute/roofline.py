@@ -40,6 +40,8 @@ class ComputeModel:
         contention: fraction of a collective's duration that overlapping forward and backward passes lose if the
             collective runs at the rate ``links``.
         links: bytes per second through a worker at which contention saturates; None applies ``contention`` at any rate.
+        batch_share: fraction of each recorded forward and backward pass that the worker runs.
+        by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
     """
 
     flops_per_second: float
@@ -53,6 +55,12 @@ class ComputeModel:
     codecs: CodecTimes | None = None
     contention: float = 0.0
     links: float | None = None
+    batch_share: float = 1.0
+    by_worker: tuple[ComputeModel, ...] = ()
+
+    def get_worker_model(self, worker: int) -> ComputeModel:
+        """Return the model that times a worker's operations, before its slowdown factor."""
+        return self.by_worker[worker] if self.by_worker else self
 
     @property
     def workers(self) -> int:
@@ -89,6 +97,8 @@ class ComputeModel:
             if isinstance(op, ComputeOp)
         }
         seconds = {place: self.roofline(op) for place, op in ops.items()}
+        if self.batch_share != 1:
+            seconds |= {place: seconds[place] * self.batch_share for place, op in ops.items() if op.purpose in PASSES}
         if self.profile is None:
             return seconds
         if any(op.purpose == "backward" for op in ops.values()):

@@ -95,6 +95,8 @@ class ScalarScheduler:
             remaining -= gap
             waits = remaining > TIME_RTOL * (at + gap) or begin is None
             at = max(at + gap, free) if waits else at + gap
+            if not (waits or remaining):
+                break
         return at if begin is None else begin, at + remaining
 
 

@@ -6,8 +6,9 @@ by forward and backward passes, and ``compute.mbu`` is the fraction of peak memo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
@@ -21,6 +22,7 @@ from simdist.settings import (
     NonNegativeInt,
     PositiveFloat,
     PositiveFraction,
+    PositiveInt,
     Settings,
     resolve_absolute_path,
 )
@@ -39,6 +41,42 @@ SOLVE_EFFICIENCY = 0.5
 
 def _keyword_or_path(value: str) -> str:
     return value if value in CODEC_KEYWORDS else resolve_absolute_path(value)
+
+
+def _check_preset(device: str) -> str:
+    if device not in (known := devices.names()):
+        raise ValueError(
+            f"got unknown device {device!r}; expected one of {', '.join(known)}.{suggest(device.lower(), known)}"
+        )
+    return device
+
+
+class WorkerGroup(Settings):
+    """Consecutive workers with their own device and share of the batch, such as those of one site.
+
+    Attributes:
+        workers: number of workers.
+        device: a preset from ``simdist list devices``.
+        mfu: model FLOPs utilization; null uses ``compute.mfu``.
+        memory: memory size of one worker; null uses ``compute.memory``, or else the device's.
+        batch_share: fraction of ``workload.batch`` x ``accumulate`` that each worker trains on in a step.
+    """
+
+    workers: PositiveInt
+    device: Annotated[str, AfterValidator(_check_preset)]
+    mfu: PositiveFraction | None = None
+    memory: Bytes | None = None
+    batch_share: PositiveFraction = 1.0
+
+    @property
+    def device_settings(self) -> dict[str, Any]:
+        """The ``compute`` settings that the group replaces."""
+        return {key: value for key in ("device", "mfu", "memory") if (value := getattr(self, key)) is not None}
+
+
+def find_fastest_device(groups: Collection[WorkerGroup]) -> str:
+    """Return the groups' device with the highest peak FLOP/s, which ``compute.device`` must name."""
+    return max(sorted(group.device for group in groups), key=lambda device: devices.get(device).peak())
 
 
 class ComputeSettings(Settings):
@@ -72,6 +110,7 @@ class ComputeSettings(Settings):
         tf32: run float32 matmuls in TF32, as with ``torch.set_float32_matmul_precision("high")``; otherwise they run in
             plain float32, torch's default.
         speeds: relative speed by worker index, for workers that differ from 1.0 (0.5 takes twice as long).
+        groups: for plans, the devices of all workers in order, if they differ; ``simdist plan --site`` sets it.
         profile: file of compute times measured on a worker with speed 1 (see :mod:`simdist.timing.compute.profiles`).
         codec: time taken by encoding, decoding and gradient compression: ``priced`` estimates it from the device,
             ``free`` makes it zero (marked in tables), and a file path gives measured times (see ``codec_profiles.py``).
@@ -92,6 +131,7 @@ class ComputeSettings(Settings):
     contention: Fraction | None = None
     tf32: bool = False
     speeds: dict[NonNegativeInt, PositiveFloat] = Field(default_factory=dict)
+    groups: tuple[WorkerGroup, ...] = ()
     profile: AbsolutePath | None = None
     codec: Annotated[str, AfterValidator(_keyword_or_path)] = CODEC_ESTIMATED
     stragglers: Annotated[
@@ -131,6 +171,24 @@ class ComputeSettings(Settings):
                 + (", or peaks with tf32" if self.device == CUSTOM else "")
             )
         return self
+
+    def resolve_group(self, group: WorkerGroup) -> ComputeSettings:
+        """Return the settings that apply to the workers of ``group``."""
+        return self.model_copy(update={**group.device_settings, "groups": ()})
+
+    def list_worker_groups(self) -> list[WorkerGroup]:
+        """Return the group of each worker; empty without ``groups``."""
+        return [group for group in self.groups for _ in range(group.workers)]
+
+    def find_device(self, memory_bytes: float | None) -> str:
+        """Return the name of the workers' device that has the given memory size."""
+        matching = (own.device for own in map(self.resolve_group, self.groups) if own.memory_bytes == memory_bytes)
+        return next(matching, self.device)
+
+    @property
+    def smallest(self) -> ComputeSettings:
+        """The settings of the workers with the least memory."""
+        return min(map(self.resolve_group, self.groups), key=lambda own: own.memory_bytes or math.inf, default=self)
 
     def check(self, workers: int, units: Collection[str]) -> None:
         """Validate the files of measured compute times, codec times and stragglers that these settings name.

@@ -13,7 +13,9 @@ from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.timing.compute.roofline import PASSES, ComputeModel
 
 
-def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpointed: bool = False) -> float:
+def useful_seconds(
+    program: Sequence[StepOps], model: ComputeModel, *, checkpointed: bool = False, workers: Sequence[int] = ()
+) -> float:
     """Return the simulated seconds of useful compute in the given steps, averaged over workers.
 
     Useful compute is the forward and backward passes, without recomputation, optimizer or compression work. The result
@@ -22,14 +24,21 @@ def useful_seconds(program: Sequence[StepOps], model: ComputeModel, *, checkpoin
     Args:
         checkpointed: whether the run used activation checkpointing. Runs stored by older versions merge the recomputed
             forward pass into the backward pass; it is then detected by its memory traffic and subtracted.
+        workers: the workers that run ``program``; by default, all.
     """
     steps = {id(step): step for step in program}  # most steps are the same object
-    useful = {key: _useful_step_seconds(step, model.step_seconds(step), checkpointed) for key, step in steps.items()}
-    return math.fsum(useful[id(step)] * _mean(model.slowness_at_step(number)) for number, step in enumerate(program, 1))
-
-
-def _mean(values: Sequence[float]) -> float:
-    return math.fsum(values) / len(values)
+    workers = workers or range(model.workers)
+    by_device: dict[int, list[int]] = {}
+    for worker in workers:
+        by_device.setdefault(id(model.get_worker_model(worker)), []).append(worker)
+    terms = []
+    for members in by_device.values():
+        own = model.get_worker_model(members[0])
+        useful = {key: _useful_step_seconds(step, own.step_seconds(step), checkpointed) for key, step in steps.items()}
+        for number, step in enumerate(program, 1):
+            slowness = math.fsum(map(model.slowness_at_step(number).__getitem__, members)) / len(workers)
+            terms.append(useful[id(step)] * slowness)
+    return math.fsum(terms)
 
 
 def _is_recomputation(op: object) -> bool:

@@ -219,7 +219,7 @@ class EventClock(GraphExecutor):
         answers = dict.fromkeys(OpPosition(worker, wave, item) for item in range(answered))
         self._submissions[worker] = Submission(worker, step, wave, waves, prepared, slowness, answers)
         self._waves[worker] += len(waves)
-        graph, seconds = prepared.costs.graph, prepared.costs.scale_durations([slowness])[:, 0].tolist()
+        graph, seconds = prepared.costs.graph, prepared.costs.scale_worker_durations(worker, slowness).tolist()
         begin = partial(self._launch, worker, graph, seconds) if graph.tasks else partial(self._complete.add, worker)
         if self._clocks[worker] > self.now:
             self._carrier.call_at(self._clocks[worker], begin)
@@ -376,7 +376,8 @@ class EventClock(GraphExecutor):
         running, waiting = self._running[place.worker], self._submissions[place.worker]
         if sent.decode is not None:
             decoding = running.graph.dependents[number][0]  # every wave with a receive ends in a decode task
-            running.seconds[decoding] += self._compute.coding_seconds((sent.decode,)) * waiting.slowness
+            device = self._compute.get_worker_model(waiting.worker)
+            running.seconds[decoding] += device.coding_seconds((sent.decode,)) * waiting.slowness
         self.events.append(Event(op, "receive", (place,), start, self.now, source, step=waiting.step))
         waiting.answer(place, source)
         self._end(place.worker, number, start)

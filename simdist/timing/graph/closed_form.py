@@ -25,6 +25,8 @@ from simdist.timing.graph.tasks import GraphTask, StepGraph
 
 #: The start and end of a collective in seconds, and the indices of the links that it uses.
 LinkUse: TypeAlias = "tuple[float, float, Index]"
+#: With more concurrent collectives, contention is checked link by link instead of pair by pair.
+_MAX_COMPARED = 8
 
 
 @dataclass(frozen=True)
@@ -125,6 +127,23 @@ def is_uncontended(uses: Iterable[LinkUse], num_links: int) -> bool:
     ordered = sorted(uses, key=itemgetter(0, 1))
     if all(earlier[1] <= later[0] for earlier, later in pairwise(ordered)):
         return True
+    # A step has few distinct sets of links, so each pair of sets is compared only once.
+    running: list[LinkUse] = []
+    disjoint: set[tuple[int, int]] = set()
+    for start, end, links in ordered:
+        running = [use for use in running if use[1] - start > TIME_RTOL * start]
+        if len(running) > _MAX_COMPARED:
+            return _is_uncontended_by_link(ordered, num_links)
+        for _, _, other in running:
+            if (id(links), id(other)) not in disjoint:
+                if np.bincount(other, minlength=num_links)[links].any():
+                    return False
+                disjoint.add((id(links), id(other)))
+        running.append((start, end, links))
+    return True
+
+
+def _is_uncontended_by_link(ordered: list[LinkUse], num_links: int) -> bool:
     last = np.zeros(num_links)
     for start, end, links in ordered:
         if (last[links] - start > TIME_RTOL * start).any():

@@ -28,17 +28,24 @@ class TimedGraph:
         seconds: duration of each compute task at relative speed 1, and of each sleep; shape [tasks].
         computes: mask of the tasks that scale with a worker's slowdown factor; shape [tasks].
         kernels: compute seconds taken by the kernels of collectives, by task index.
+        by_worker: replaces ``seconds`` for each worker, if their devices or batches differ.
     """
 
     graph: StepGraph
     seconds: Floats
     computes: npt.NDArray[np.bool_]
     kernels: Mapping[int, float]
+    by_worker: tuple[Floats, ...] = ()
+
+    def scale_worker_durations(self, worker: int, slowness: float) -> Floats:
+        """Return one worker's task durations, scaled by its slowdown factor; shape [tasks]."""
+        return (self.by_worker[worker] if self.by_worker else self.seconds) * np.where(self.computes, slowness, 1.0)
 
     def scale_durations(self, slowness: Sequence[float]) -> Floats:
         """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers], read-only."""
         factors = np.array(slowness[:1] if min(slowness) == max(slowness) else slowness)
-        seconds = self.seconds[:, None] * np.where(self.computes[:, None], factors, 1.0)
+        nominal = np.column_stack(self.by_worker) if self.by_worker else self.seconds[:, None]
+        seconds = nominal * np.where(self.computes[:, None], factors, 1.0)
         return np.broadcast_to(seconds, (len(seconds), len(slowness)))
 
 
@@ -58,6 +65,15 @@ def time_tasks(step: StepOps, graph: StepGraph, compute: ComputeModel, contentio
     kernels: dict[int, float] = {}
     if compute.contention:
         graph, kernels = add_kernel_tasks(graph, contention.kernel_seconds)
+    # The kernels of collectives take the same time on slow and fast workers.
+    computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
+    models = {id(model): model for model in (compute, *compute.by_worker)}
+    seconds = {key: _estimate_durations(step, graph, model, kernels) for key, model in models.items()}
+    by_worker = tuple(seconds[id(model)] for model in compute.by_worker)
+    return TimedGraph(graph, seconds[id(compute)], computes, kernels, by_worker)
+
+
+def _estimate_durations(step: StepOps, graph: StepGraph, compute: ComputeModel, kernels: Mapping[int, float]) -> Floats:
     op_seconds = compute.step_seconds(step)
     seconds = np.zeros(len(graph.tasks))
     for number, task in enumerate(graph.tasks):
@@ -68,6 +84,4 @@ def time_tasks(step: StepOps, graph: StepGraph, compute: ComputeModel, contentio
             seconds[number] = task.share * math.fsum(durations) if durations else compute.coding_seconds(task.ops)
         elif isinstance(first := task.ops[0], SleepOp):
             seconds[number] = first.seconds
-    # The kernels of collectives take the same time on slow and fast workers.
-    computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
-    return TimedGraph(graph, seconds, computes, kernels)
+    return seconds
