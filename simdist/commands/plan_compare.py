@@ -312,6 +312,8 @@ def _list_notes(ranking: Ranking) -> list[str]:
     (own,) = list_plan_notes([baseline])
     if unused := set(filter(None, map(parse_unused_key, own))):  # another method may use these settings
         own = list_plan_notes([baseline, *(method.plan for method in ranking.methods)], only=unused)[0]
+    if baseline.scenario.mesh != scenario.mesh:  # its notes concern the layout of that row alone
+        own = [f"for AdamW, {note}" if note in baseline.notes else note for note in own]
     notes = [
         *list_setup_lines(baseline, scenario),
         *(f"note: {note}" for note in own),

@@ -49,9 +49,11 @@ def summarize_plan(
         return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
     lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
     if remedy is not None:
+        change = format_options(remedy.settings)
+        if remedy.settings.keys() <= {"network.bandwidth", "network.upload"}:  # --set would contradict a --link
+            change = f"a faster link ({', '.join(f'{key}={rate}' for key, rate in remedy.settings.items())})"
         lines.append(
-            f"Try {format_options(remedy.settings)}: {_round_time(remedy.step_seconds)} per step, "
-            f"{remedy.speedup:.2f}x the throughput."
+            f"Try {change}: {_round_time(remedy.step_seconds)} per step, {remedy.speedup:.2f}x the throughput."
         )
     return lines
 

@@ -222,7 +222,7 @@ class StepSimulator:
         graph = self._graphs.get(step)
         if graph is None:
             graph = self._graphs[step] = self._overlap.graph(step)
-        costs = time_tasks(step, graph, self._compute, self._contention)
+        costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in costs.graph.tasks:
             if (op := task.collective) is not None:
@@ -242,7 +242,7 @@ class StepSimulator:
         clock: float,
         in_flight: tuple[InFlight, ...],
     ) -> StepTiming:
-        seconds, kernels = prepared.costs.scale_durations(slowness), math.fsum(prepared.costs.kernels.values())
+        seconds, kernels = prepared.costs.scale_durations(slowness), prepared.costs.kernel_seconds
         if in_flight or prepared.detached.transfers:
             simulate = self._replay if self._exact else self._run
             result = simulate_with_background(prepared.detached, seconds, lag, clock, in_flight, simulate)
@@ -283,7 +283,7 @@ class StepSimulator:
 
 
 def _summarize(
-    graph: StepGraph, times: TaskTimes, kernels: float, earlier_begin: Floats, earlier_end: Floats
+    graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
     """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
     begin_times, end_times, finish = times.begin, times.end, times.finish

@@ -33,7 +33,7 @@ def compared(tmp_path_factory):
     result = CliRunner().invoke(app, [*COMMAND, "--compare", "--set=schedule.name=local_sgd", *options])
     assert result.exit_code == 0, result.output
     methods = json.loads((folder / "out" / "plan.json").read_text())["methods"]
-    return folder, result.output, {method["method"]: method for method in methods}
+    return folder, result.stdout, {method["method"]: method for method in methods}
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_links_with_their_own_values_set_the_curve_and_the_study(topology, tmp_p
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
     assert "Bottleneck: latency." in result.output
-    assert result.output.startswith("Fastest: one site alone.")
+    assert result.stdout.startswith("Fastest: one site alone.")
     alone, _, method = methods = json.loads(Path("out/plan.json").read_text())["methods"]
     assert (alone["workers"], method["method"]) == (1, "AdamW")
     again = json.loads(CliRunner().invoke(app, ["plan", "out", "--json"]).stdout)["plans"].values()

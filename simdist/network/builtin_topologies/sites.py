@@ -55,7 +55,9 @@ class Sites(Topology):
 
     @property
     def sharing(self) -> str:
-        return "one uplink per site" if self.site_sizes else f"one such uplink for the {self.site_size} GPUs of a site"
+        if self.site_sizes or self.site_size == 1:
+            return "one uplink per site"
+        return f"one such uplink for the {self.site_size} GPUs of a site"
 
     def get_link(self, site: int) -> tuple[float, float, float]:
         """Return a site's download and upload rates in bit/s, and its latency in seconds."""

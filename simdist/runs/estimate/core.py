@@ -322,6 +322,8 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
     sizes = parameters, task.samples_per_step, task.counted
     notes = (*job.notes, *notes)
+    if any(group.batch_share < 1 for group in scenario.compute.groups):
+        notes = (*notes, "FLOPs, memory and the bytes within a site are those of a full batch, also on slower GPUs")
     return RunEstimate(
         scenario,
         *sizes,

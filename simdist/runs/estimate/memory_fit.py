@@ -116,7 +116,10 @@ def _vary_passes(
                 if not memory.fits(mode):
                     yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
                     continue
-                yield (fit := _describe_plan(settings, plan(change_plan(scenario, settings), simulators)))
+                changed = change_plan(scenario, settings)
+                yield (
+                    fit := _describe_plan(settings, probe if changed == probe.scenario else plan(changed, simulators))
+                )
                 if fit.plan:
                     fitting.append((index, reduces_each))
                     break

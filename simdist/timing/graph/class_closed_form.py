@@ -16,7 +16,7 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.scheduler import ScalarScheduler
 from simdist.timing.graph.closed_form import LinkUse, TaskTimes, is_uncontended
-from simdist.timing.graph.tasks import GraphTask, StepGraph
+from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError
 
 #: With more classes, arrays over all workers are used.
@@ -67,7 +67,7 @@ class ClassEvaluator:
                     begin[index], end[index] = scheduler.add(begin[index], durations[index])
             elif task.collective is None:
                 end = [start + duration for start, duration in zip(begin, durations, strict=True)]
-            elif not self._time_collective(task, begin, end):
+            elif not self._time_collective(task, durations, begin, end):
                 return None
             begins.append(begin)
             ends.append(end)
@@ -85,7 +85,7 @@ class ClassEvaluator:
             self._class_of[equal] = len(self._first)
             self._first.append(int(left[0]))
 
-    def _time_collective(self, task: GraphTask, begin: list[float], end: list[float]) -> bool:
+    def _time_collective(self, task: GraphTask, durations: list[float], begin: list[float], end: list[float]) -> bool:
         """Replace the ready times in ``begin`` and ``end`` by a collective's; False means it needs event simulation."""
         op = task.collective
         assert op is not None
@@ -95,7 +95,10 @@ class ClassEvaluator:
         if (found := self._collectives[key]) is None:
             return False
         (groups, shared_links), uses = found, []
-        for members, delay, seconds, links in groups:
+        if shared_links is not None and SKIPPED in durations:
+            return False
+        for members, *times, links in groups:
+            delay, seconds = (0.0, 0.0) if durations[members[0]] == SKIPPED else times
             ready = max(map(begin.__getitem__, members))
             for index in members:
                 begin[index], end[index] = ready, ready + delay + seconds

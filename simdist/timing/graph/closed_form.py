@@ -8,7 +8,7 @@ result, and the graph needs an event simulation of each transfer (:mod:`simdist.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from operator import itemgetter
 from typing import TypeAlias
@@ -21,7 +21,7 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.scheduler import VectorizedScheduler
 from simdist.timing.event.types import MeshGroups
-from simdist.timing.graph.tasks import GraphTask, StepGraph
+from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 
 #: The start and end of a collective in seconds, and the indices of the links that it uses.
 LinkUse: TypeAlias = "tuple[float, float, Index]"
@@ -83,13 +83,13 @@ class ClosedFormEvaluator:
             elif task.collective is None:
                 begin[number] = ready
                 end[number] = ready + self._seconds[number]
-            elif not self._time_collective(task, ready, begin[number], end[number]):
+            elif not self._time_collective(task, self._seconds[number], ready, begin[number], end[number]):
                 return None
             free[task.stream] = end[number]
             np.maximum(finish, end[number], out=finish)
         return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._links) else None
 
-    def _time_collective(self, task: GraphTask, ready: Floats, begin: Floats, end: Floats) -> bool:
+    def _time_collective(self, task: GraphTask, seconds: Floats, ready: Floats, begin: Floats, end: Floats) -> bool:
         """Write a collective's per-worker times into ``begin`` and ``end``; False means it needs event simulation."""
         op = task.collective
         assert op is not None
@@ -100,11 +100,16 @@ class ClosedFormEvaluator:
             end[groups] = starts[:, None]
             return True
         delays = self._times.planner.task_delays(task)
+        skips = seconds[groups[:, 0]] == SKIPPED
         if delays is not None:  # TCP slow start delays the transfer
-            starts = starts + delays
+            starts = starts + np.where(skips, 0.0, delays)
         durations = self._times.compute_durations(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
         if durations is None:
             return False
+        if skips.any():
+            if not durations.disjoint:
+                return False
+            durations = replace(durations, seconds=np.where(skips, 0.0, durations.seconds))
         together = starts.max() - starts.min() <= TIME_RTOL * starts.max()
         if not (durations.disjoint or together):
             return False

@@ -24,7 +24,7 @@ from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.graph.closed_form import TaskTimes
 from simdist.timing.graph.symmetry import MessagePattern, RankPairs, StepSymmetry
-from simdist.timing.graph.tasks import GraphTask, StepGraph
+from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 
 
 @dataclass(slots=True, eq=False)
@@ -130,16 +130,16 @@ class FlowReplay(GraphExecutor):
             index, group = self._like.group(op.axis, worker)
             endpoints = self._like.messages
         collective = self._collectives.get((number, index))
+        skips = self._seconds[number, worker] == SKIPPED
         if collective is None:
-            collective = self._collectives[number, index] = _GroupCollective(
-                number, group, self._segments(number, index)
-            )
+            segments = SegmentPipeline((), 1) if skips else self._segments(number, index)
+            collective = self._collectives[number, index] = _GroupCollective(number, group, segments)
         collective.present += 1
         if collective.present == len(group):
             on_end = partial(self._end_collective, collective, self._carrier.now)
             send = partial(self._carrier.send_collective, endpoints, collective.segments, on_end)
             delays = self._planner.task_delays(task)
-            self._carrier.call_after(0.0 if delays is None else float(delays[index]), send)
+            self._carrier.call_after(0.0 if delays is None or skips else float(delays[index]), send)
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
         self._begins[number, worker], self._ends[number, worker] = begun, self._carrier.now

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +17,7 @@ from simdist.communication.descriptors import SleepOp, StepOps
 from simdist.network.array_types import Floats
 from simdist.timing.compute.kernel_contention import ContentionModel, add_kernel_tasks
 from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.graph.batch_shares import skip_micro_batches
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
 
@@ -36,6 +38,11 @@ class TimedGraph:
     computes: npt.NDArray[np.bool_]
     kernels: Mapping[int, float]
     by_worker: tuple[Floats, ...] = ()
+
+    @cached_property
+    def kernel_seconds(self) -> Floats:
+        """The compute time that the kernels of collectives take; shape [workers], or [1] if it is the same for all."""
+        return np.array([math.fsum(own[list(self.kernels)].tolist()) for own in self.by_worker or [self.seconds]])
 
     def scale_worker_durations(self, worker: int, slowness: float) -> Floats:
         """Return one worker's task durations, scaled by its slowdown factor; shape [tasks]."""
@@ -60,8 +67,14 @@ def build_timed_graph(
     return time_tasks(step, overlap.graph(step), compute, contention)
 
 
-def time_tasks(step: StepOps, graph: StepGraph, compute: ComputeModel, contention: ContentionModel) -> TimedGraph:
-    """Return the result of :func:`build_timed_graph`, given the graph that the overlap policy built for ``step``."""
+def time_tasks(
+    step: StepOps, graph: StepGraph, compute: ComputeModel, contention: ContentionModel, skips: bool = False
+) -> TimedGraph:
+    """Return the result of :func:`build_timed_graph`, given the graph that the overlap policy built for ``step``.
+
+    Args:
+        skips: whether a worker with a share of the batch skips micro-batches, instead of shortening each.
+    """
     kernels: dict[int, float] = {}
     if compute.contention:
         graph, kernels = add_kernel_tasks(graph, contention.kernel_seconds)
@@ -69,6 +82,9 @@ def time_tasks(step: StepOps, graph: StepGraph, compute: ComputeModel, contentio
     computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
     models = {id(model): model for model in (compute, *compute.by_worker)}
     seconds = {key: _estimate_durations(step, graph, model, kernels) for key, model in models.items()}
+    for key, model in models.items():
+        if skips and model.batch_share < 1:
+            seconds[key] = skip_micro_batches(graph, seconds[key], model.batch_share, kernels)
     by_worker = tuple(seconds[id(model)] for model in compute.by_worker)
     return TimedGraph(graph, seconds[id(compute)], computes, kernels, by_worker)
 

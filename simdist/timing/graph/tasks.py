@@ -20,6 +20,8 @@ from simdist.timing.event.types import DIAGNOSTIC
 from simdist.timing.graph.step_items import StepItem, StepPosition
 
 COMPUTE = "compute"
+#: In an array of task durations, marks a collective in which the worker's process group sends nothing.
+SKIPPED = -1.0
 #: Separates the display name from the task index in the name of a single-task stream.
 _INDEX_SEPARATOR = " #"
 #: Placeholder for decoding a received message, whose cost is known only after it arrives.

@@ -13,7 +13,7 @@ from simdist.network.array_types import Floats
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.compute.scheduler import ScalarScheduler
 from simdist.timing.graph.closed_form import LinkUse, TaskTimes, is_uncontended
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.tasks import SKIPPED, StepGraph
 
 
 class WorkersDifferError(Exception):
@@ -46,7 +46,7 @@ def evaluate_uniform(graph: StepGraph, timer: CollectiveTimer, seconds: Floats, 
         op = task.collective
         if op is None:
             begin, end = scheduler.add(begin, duration) if task.computes else (begin, begin + duration)
-        elif task.is_diagnostic:
+        elif task.is_diagnostic or duration == SKIPPED:
             end = begin
         else:
             delays = timer.planner.task_delays(task)

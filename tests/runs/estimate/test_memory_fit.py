@@ -14,6 +14,7 @@ from simdist.runs.estimate.memory_fit import fit_memory
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.remedies import find_remedy
 from simdist.runs.estimate.sites import SiteLayout
+from simdist.scenario.overrides import override
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +62,8 @@ def test_a_remedy_does_not_exceed_the_memory():
     sharded = {"mesh.shards": 4}
     assert "mesh.shards" in find_remedy(estimate(sharded, 2), CACHE).settings
     settings = sharded | limit_memory(sharded, 2)
-    assert estimate(settings | find_remedy(estimate(settings, 2), CACHE).settings, 2).memory.fits()
+    tight = estimate(settings, 2)
+    assert plan(override(tight.scenario, find_remedy(tight, CACHE).settings), CACHE).memory.fits()
 
 
 @pytest.mark.parametrize("fits", [True, False])

@@ -93,15 +93,15 @@ def test_training_rejects_worker_groups():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("slow", "settings", "own", "excess"),
+    ("slow", "settings", "own"),
     [
-        ("2xa100", {"workload.batch": 3}, {"workload.batch": 1}, 1e-9),
-        ("2xa100", {}, {"accumulate": 1}, 0.03),
-        ("2xa100", DILOCO, {"accumulate": 1}, 0.03),
-        ("2xrtx4090", DILOCO, {"accumulate": 1}, 0.03),
+        ("2xa100", {"workload.batch": 3}, {"workload.batch": 1}),
+        ("2xa100", {}, {"accumulate": 1}),
+        ("2xa100", STREAMING | {"activation_checkpointing": "full", "wire.params": "int8"}, {"accumulate": 1}),
+        ("2xrtx4090", DILOCO, {"accumulate": 1}),
     ],
 )
-def test_scaled_passes_match_sites_that_run_their_own_programs(slow, settings, own, excess):
+def test_batch_shares_match_sites_that_run_their_own_programs(slow, settings, own):
     planned = plan(scenario := build(["4xh100", slow], settings), CACHE)
     unscaled = override(scenario, reset_shares(scenario))
     smaller = plan(override(unscaled, own), CACHE)
@@ -113,8 +113,7 @@ def test_scaled_passes_match_sites_that_run_their_own_programs(slow, settings, o
             if step := next(programs[worker], None):
                 clock.submit_step(worker, step[1], step[0])
         ready = [wakeup.worker for wakeup in clock.advance()]
-    print("RATIO", planned.step_seconds * planned.steps / clock.now)
-    assert planned.step_seconds * planned.steps == pytest.approx(clock.now, rel=excess)
+    assert planned.step_seconds * planned.steps == pytest.approx(clock.now, rel=1e-9)
 
 
 @pytest.mark.slow
