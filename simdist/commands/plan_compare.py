@@ -42,6 +42,7 @@ from simdist.runs.estimate.ranking import (
     Ranking,
     rank_methods,
 )
+from simdist.runs.estimate.remedies import MIN_SPEEDUP
 from simdist.runs.estimate.retiming import find_slow_link
 from simdist.runs.estimate.site_selection import has_unequal_sites
 from simdist.scenario import Scenario, Sweep
@@ -189,6 +190,11 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens, names))
     elif ONE_SITE in ranking.left_out:
         lines.append("One site alone may be faster, but could not be planned (see below).")
+    if (weak := ranking.unhelpful_sites) and factor and factor * weak.speedup > MIN_SPEEDUP * max(1.0, factor):
+        # Some of the sites beat both all of them and one alone.
+        without = f"{name} without {name_sites(ranking.scenario, weak.sites, names)}"
+        lead = f"Fastest: {without}, with {factor * weak.speedup:.3g}x the throughput of one site alone."
+        lines[:1] = lead, f"Of all sites or one, as in the table:{lines[0].removeprefix('Fastest:')}"
     if not baseline.memory.fits():
         return lines
     if distributed.plan is not baseline:

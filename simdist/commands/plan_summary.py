@@ -72,7 +72,7 @@ def describe_shortfall(plan: RunEstimate, fit: MemoryFit) -> list[str]:
     least = math.ceil(state / fit.available)
     advice = "Use more or larger GPUs, or a smaller model"
     if least >= plan.scenario.workers:
-        advice += f": parameters and optimizer state alone take {round_size(state)}, or {least} such GPUs"
+        advice += f": parameters and optimizer state alone take {round_size(state)}, so at least {least} GPUs"
     elif hasattr(plan.scenario.workload, "context"):
         advice += " or workload.context"
     missing = f"{round_size(fit.needed - fit.available)} per GPU"

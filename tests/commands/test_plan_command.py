@@ -95,13 +95,13 @@ def test_one_plan_is_one_folder(call: Call, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_throughput_is_in_what_batches_are_counted_in(call: Call) -> None:
-    text = call("plan", f"{FACTORY}:make_net")[1]
+    text = call("plan", f"{FACTORY}:make_net", "--verbose")[1]
     assert "batch per worker: 40 tokens" in text
     assert "tokens per second" in text
     # a step has all micro-batches
     planned = plan(point("gpt2-124m", **{"accumulate": 3, "workload.depth": 2}))
     per_second = 3 * 8 * planned.samples / planned.step_seconds
-    assert f" {per_second:,.0f} " in call("plan", "gpt2-124m", "--set=accumulate=3", "--set=workload.depth=2")[1]
+    assert f" {per_second:,.0f} " in call("plan", "gpt2-124m", "-v", "--set=accumulate=3", "--set=workload.depth=2")[1]
 
 
 COMPARED = f"""
@@ -175,7 +175,7 @@ def test_cards_of_which_one_server_has_no_use_are_said_to_decide_nothing(call: C
 
 @pytest.mark.slow
 def test_a_factory_is_planned_by_its_units(call: Call) -> None:
-    status, text = call("plan", f"{FACTORY}:make_net", "--set", "optimizer.name=muon")
+    status, text = call("plan", f"{FACTORY}:make_net", "--set", "optimizer.name=muon", "--verbose")
     assert status == 0
     assert "19,268 parameters" in text
     planned = plan(point(f"{FACTORY}:make_net"))

@@ -23,6 +23,7 @@ from simdist.commands.cli import app
 from simdist.commands.shell_completion import scenario_keys
 from simdist.registry import load_file
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.site_specs import parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.sweep.runner import expand_sweep
@@ -110,7 +111,7 @@ def _validate_simdist_command(words: list[str]) -> None:
     if given.get("network"):  # an earlier command writes the file
         changes = ["network.bandwidth=1Gbit/s", *changes]
     if name == "plan":
-        layout = SiteLayout(given["sites"], given["gpus_per_site"], given["link"])
+        layout = SiteLayout(given["sites"], given["gpus_per_site"], given["link"], parse_cluster(given["site"]))
         assert build_plan_scenarios(given["model"], parse_set(changes), parse_over(over), layout)
         return
     if name == "launch":

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from simdist.runs.estimate.site_specs import parse_cluster
 from tests.pages.blocks import BLOCKS, ROOT, SHELLS, Block, blocks_of, commands
 from tests.pages.not_run import FINE_TUNING, reason
 from tests.pages.workspace import SHOWN, key_of, populate
@@ -61,6 +62,9 @@ def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.language == "yaml"], ids=str)
 def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp_path: Path) -> None:
     populate(tmp_path, block.page)
+    if key_of(block) == "sites":  # only plans read a cluster file
+        assert parse_cluster(tmp_path / SHOWN["sites"][0])
+        return
     settings = [f"--set={text}" for text in SHOWN[key_of(block)][1]]
     status, _, errors = call("run", "scenarios/quickstart.py", *settings)
     assert status == 0, errors

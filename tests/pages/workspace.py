@@ -68,6 +68,7 @@ SHOWN = {
     "forward": ("profile.yaml", ["compute.profile=profile.yaml"]),
     "hosts": ("net.yaml", ["network={topology: file, path: net.yaml}", "mesh.shards=3"]),
     "network": ("trace.yaml", ["network.trace.path=lte.csv"]),
+    "sites": ("sites.yaml", []),
     "topk": ("codecs.yaml", ["wire.grads=topk", "compute.codec=codecs.yaml"]),
 }
 

@@ -54,6 +54,9 @@ def select_sites(scenario: Scenario, sites: list[list[int]]) -> dict[str, Any]:
             for site in sites
             for group, members in groupby(site, groups.__getitem__)
         ]
+        # Selecting another device resets its settings, but these apply to all groups.
+        common = scenario.compute.model_dump(mode="json", exclude_defaults=True, exclude={"speeds", "stragglers"})
+        overrides |= {f"compute.{key}": value for key, value in common.items()}
         overrides |= {**describe_groups(kept), "compute.device": find_fastest_device(kept)}
     return overrides
 

@@ -41,7 +41,7 @@ def build_scenario(settings):
         ({"mesh.shards": 1, "mesh.tensor": 2}, [0, 1]),
         ({"compute.speeds": {0: 0.5, 3: 0.9}}, [2, 3]),
         ({"network": {"topology": "two-level", "island_size": 2, "placement": "spread"}}, [0, 2]),
-        ({"network": {"topology": "wan", "regions": {"a": 1, "b": 2, "c": 1}}}, [1, 2]),
+        ({"network": {"topology": "wan", "regions": {"a": 1, "b": 2, "c": 1}}, "compute.mfu": 1e-5}, [1, 2]),
         ({"network": {"topology": "star", "workers_per_host": 2}}, [0, 1]),
         ({"network": {"topology": "ring"}}, [0]),
     ],
@@ -65,10 +65,12 @@ def test_a_cluster_without_separate_sites_has_no_break_even(network):
     assert [method.break_even_token_factor for method in ranked.methods] == [None]
 
 
-def test_one_site_takes_a_smaller_batch_if_accumulation_does_not_fit():
+def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
     plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
     settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
-    assert ranking.rank_methods(build_scenario(settings)).one_site.plan.count_days(1e9) == plain.count_days(1e9)
+    alone = ranking.rank_methods(build_scenario(settings)).one_site
+    assert alone.layout == {"accumulate_sync": "every"}
+    assert alone.plan.count_days(1e9) < plain.count_days(1e9)
 
 
 def test_a_site_that_is_too_small_is_reported_and_does_not_win(tmp_path, capsys):

@@ -9,10 +9,13 @@ import pytest
 from typer.testing import CliRunner
 
 import simdist
+from simdist.commands import plan_compare
 from simdist.commands.cli import app
 from simdist.commands.plan_summary import describe_bottleneck
 from simdist.errors import InputError
+from simdist.runs.estimate import ranking
 from simdist.runs.estimate.batch_split import reset_shares
+from simdist.runs.estimate.candidates import CANDIDATES
 from simdist.runs.estimate.core import SimulatorCache, plan
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.site_selection import plan_best_site
@@ -84,6 +87,11 @@ def test_routes_use_the_upload_download_and_latency_of_their_ends():
 def test_invalid_sites_are_rejected(cluster, settings, words):
     with pytest.raises(InputError, match=words):
         build(cluster, settings, link=None)
+
+
+def test_another_device_does_not_silently_replace_the_groups():
+    with pytest.raises(InputError, match=r"compute\.device: got 'a100'"):
+        override(build(["h100", "a100"]), {"compute.device": "a100"})
 
 
 def test_training_rejects_worker_groups():
@@ -165,8 +173,10 @@ def test_the_bottleneck_names_the_direction_and_site(links, words):
     ("cluster", "site", "device"), [(["4xa100", "2xh100"], 1, "h100"), (["4xa100", "2xh100,memory=1GB"], 0, "a100")]
 )
 def test_the_best_site_is_the_fastest_that_fits(cluster, site, device):
-    alone = plan_best_site(build(cluster), CACHE)
-    own = plan(build([cluster[site]], {"accumulate": alone.settings["accumulate"]}, link=None), CACHE)
+    common = {"compute.mfu": 0.2, "compute.memory": "30GB"}
+    alone = plan_best_site(build(cluster, common), CACHE)
+    assert alone.fit.available == 30e9
+    own = plan(build([cluster[site]], common | {"accumulate": alone.settings["accumulate"]}, link=None), CACHE)
     assert (alone.site, alone.plan.scenario.compute.device) == (site, device)
     assert alone.fit.plan.count_days(1e9) == pytest.approx(own.count_days(1e9), rel=0.01)
 
@@ -183,3 +193,14 @@ def test_sites_that_slow_the_others_down_are_named(upload, named, tmp_path):
     assert ("Not worth including: attic (1xh100) and garage (1xh100)." in result.stdout) == named
     assert ("Not worth" in result.stdout) == named
     assert len(result.stdout.splitlines()) <= 15
+
+
+@pytest.mark.slow
+def test_a_ranking_leads_with_the_sites_that_beat_both_all_and_one(monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
+    monkeypatch.setattr(ranking, "CURVE_FACTORS", (1.0,))
+    monkeypatch.setattr(ranking, "start_forked", lambda function: function)
+    monkeypatch.setattr(plan_compare, "_save_ranking", lambda *_: tmp_path)
+    points = {"model": build(["a100", "a100,up=20Mbit/s", "a100"])}
+    assert plan_compare.compare_command(points, None, None, tmp_path / "out", None)["unhelpful_sites"]["sites"] == (1,)
+    assert capsys.readouterr().out.startswith("Fastest: AdamW without site 2 (1xa100)")
