@@ -8,7 +8,7 @@ result, and the graph needs an event simulation of each transfer (:mod:`simdist.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from operator import itemgetter
 from typing import TypeAlias
@@ -21,10 +21,12 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.scheduler import VectorizedScheduler
 from simdist.timing.event.types import MeshGroups
-from simdist.timing.graph.tasks import GraphTask, StepGraph
+from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
 
 #: The start and end of a collective in seconds, and the indices of the links that it uses.
 LinkUse: TypeAlias = "tuple[float, float, Index]"
+#: With more concurrent collectives, contention is checked link by link instead of pair by pair.
+_MAX_COMPARED = 8
 
 
 @dataclass(frozen=True)
@@ -81,13 +83,13 @@ class ClosedFormEvaluator:
             elif task.collective is None:
                 begin[number] = ready
                 end[number] = ready + self._seconds[number]
-            elif not self._time_collective(task, ready, begin[number], end[number]):
+            elif not self._time_collective(task, self._seconds[number], ready, begin[number], end[number]):
                 return None
             free[task.stream] = end[number]
             np.maximum(finish, end[number], out=finish)
         return TaskTimes(begin, end, finish) if is_uncontended(self._uses, self._links) else None
 
-    def _time_collective(self, task: GraphTask, ready: Floats, begin: Floats, end: Floats) -> bool:
+    def _time_collective(self, task: GraphTask, seconds: Floats, ready: Floats, begin: Floats, end: Floats) -> bool:
         """Write a collective's per-worker times into ``begin`` and ``end``; False means it needs event simulation."""
         op = task.collective
         assert op is not None
@@ -98,11 +100,16 @@ class ClosedFormEvaluator:
             end[groups] = starts[:, None]
             return True
         delays = self._times.planner.task_delays(task)
+        skips = seconds[groups[:, 0]] == SKIPPED
         if delays is not None:  # TCP slow start delays the transfer
-            starts = starts + delays
+            starts = starts + np.where(skips, 0.0, delays)
         durations = self._times.compute_durations(op.axis, op.op, task.payload_bytes, op.root, starts, self._clock)
         if durations is None:
             return False
+        if skips.any():
+            if not durations.disjoint:
+                return False
+            durations = replace(durations, seconds=np.where(skips, 0.0, durations.seconds))
         together = starts.max() - starts.min() <= TIME_RTOL * starts.max()
         if not (durations.disjoint or together):
             return False
@@ -125,9 +132,49 @@ def is_uncontended(uses: Iterable[LinkUse], num_links: int) -> bool:
     ordered = sorted(uses, key=itemgetter(0, 1))
     if all(earlier[1] <= later[0] for earlier, later in pairwise(ordered)):
         return True
+    # A step has few distinct sets of links, so each pair of sets is compared only once.
+    running: list[LinkUse] = []
+    disjoint: set[tuple[int, int]] = set()
+    for start, end, links in ordered:
+        running = [use for use in running if use[1] - start > TIME_RTOL * start]
+        if len(running) > _MAX_COMPARED:
+            return _is_uncontended_by_link(ordered, num_links)
+        for _, _, other in running:
+            if (id(links), id(other)) not in disjoint:
+                if np.bincount(other, minlength=num_links)[links].any():
+                    return False
+                disjoint.add((id(links), id(other)))
+        running.append((start, end, links))
+    return True
+
+
+def _is_uncontended_by_link(ordered: list[LinkUse], num_links: int) -> bool:
     last = np.zeros(num_links)
     for start, end, links in ordered:
         if (last[links] - start > TIME_RTOL * start).any():
             return False
         last[links] = end
+    return True
+
+
+def are_replicas_independent(graph: StepGraph, timer: CollectiveTimer, replica_size: int) -> bool:
+    """Return whether no collective spans replicas and no two replicas use the same link, given constant links."""
+    keys = dict.fromkeys(
+        (op.axis, op.op, task.payload_bytes, op.root, task.is_diagnostic)
+        for task in graph.tasks
+        if (op := task.collective) is not None
+    )
+    replicas = {axis: timer.planner.groups.index[axis] // replica_size for axis, *_ in keys}
+    if any((groups != groups[:, :1]).any() for groups in replicas.values()):
+        return False
+    owner = np.full(timer.num_links, -1)
+    for axis, name, size, root, is_diagnostic in keys:
+        if is_diagnostic:
+            continue
+        if (durations := timer.compute_constant_durations(axis, name, size, root)) is None:
+            return False
+        for replica, links in zip(replicas[axis][:, 0], durations.links, strict=True):
+            if ((owner[links] >= 0) & (owner[links] != replica)).any():
+                return False
+            owner[links] = replica
     return True
