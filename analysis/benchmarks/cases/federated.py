@@ -18,9 +18,13 @@ def case(size: Size) -> Case:
 
     def fedavg(name: str, count: int, engine: str = "stacked") -> Side:
         settings = ("--every", EVERY, "--set", f"steps={(rounds + 1) * EVERY}", "--set", f"schedule.clients={count}")
-        settings += ("--set", f"engine.name={engine}")
         says = f"simdist run with the schedule fedavg and {count:,} clients, engine {engine}; {clients}"
-        return Side(name, side_command("emulated", BUILT_IN, "{scratch}", *settings), says, threads=1)
+        return Side(
+            name,
+            side_command("emulated", BUILT_IN, "{scratch}", *settings, f"--set=engine.name={engine}"),
+            says,
+            threads=1,
+        )
 
     sides = (
         fedavg("fedavg", 1000),

@@ -58,7 +58,7 @@ def _stack(values: Sequence[Any]) -> Any:
 def _unstack(value: Any, count: int) -> list[Any]:
     """Undo :func:`_stack`. Each tensor gets its own storage, as it would from a checkpoint."""
     if isinstance(value, Tensor) and value.ndim:
-        return list(torch.unbind_copy(value[:, 0]))
+        return [row.clone() for row in value[:, 0].unbind()]
     if isinstance(value, dict):
         return [dict(zip(value, items, strict=True)) for items in _unstack(list(value.values()), count)]
     if isinstance(value, (list, tuple)):

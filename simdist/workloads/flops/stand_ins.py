@@ -12,7 +12,7 @@ from simdist.workloads.flops.operation import Formula
 
 #: Attention has its own operator, because selective activation checkpointing recognizes it by name.
 _ATTENTION, _OTHER = "_scaled_dot_product_stand_in", "kernel_stand_in"
-_LIBRARY = torch.library.Library("simdist", "FRAGMENT")  # type: ignore[no-untyped-call]  # torch leaves it without types
+_LIBRARY = torch.library.Library("simdist", "FRAGMENT")
 for _name in (_ATTENTION, _OTHER):
     torch.library.define(f"simdist::{_name}", "(Tensor[] inputs, int[] shape, float flops) -> Tensor", lib=_LIBRARY)
     torch.library.impl(f"simdist::{_name}", "Meta", lambda inputs, shape, _: inputs[0].new_empty(shape), lib=_LIBRARY)

@@ -32,7 +32,8 @@ def _run_llama4_experts(layer: Any, rows: Tensor) -> Tensor:
 
 def _route_dbrx(layer: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
     out: Tensor = layer.mlp(hidden_states.flatten(0, -2).repeat(top_k_index.shape[-1], 1))
-    return (out.unflatten(0, top_k_weights.shape) * top_k_weights[..., None]).sum(1).view_as(hidden_states)
+    output: Tensor = (out.unflatten(0, top_k_weights.shape) * top_k_weights[..., None]).sum(1).view_as(hidden_states)
+    return output
 
 
 def _run_dbrx_experts(layer: Any, rows: Tensor) -> Tensor:

@@ -100,7 +100,7 @@ def probe_module(
     trained = {part for part in start if layout.is_trainable(part)}
     missed, sometimes = set(trained), set[str]()
     changing: set[str] = set()
-    losses, modified = [], list[dict[str, Tensor]]()
+    losses, modified = list[Tensor](), list[dict[str, Tensor]]()
     micros = [MicroBatch(task.batch(slot, 1), RngKey(slot, 1)) for slot in range(NUM_PROBE_BATCHES)]
     on_meta, statistics = any(x.is_meta for x in start.values()), _BatchNormWrites()
     checks_user_code = shapes is None or task.joins
