@@ -39,8 +39,7 @@ class TextObjective:
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         self._takes_shift_labels = takes_any or "shift_labels" in parameters
         on_meta = model.device.type == "meta"
-        # Without a KV cache, a causal model reads the position IDs to find packed sequences; meta tensors have none.
-        self._options = {"use_cache": on_meta and not self._has_encoder}
+        self._options = {"use_cache": False}
         if not (takes_any or "use_cache" in parameters):
             self._options = {}
         self._shifts = not self._has_encoder

@@ -32,6 +32,7 @@ from simdist.workloads.data.corpus import (
 )
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
+from simdist.workloads.gpu_kernels.review import review_model
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
@@ -169,10 +170,18 @@ class Transformers(Workload):
                 )
         objective = TextObjective(module, self.model, self.context)
         check_module(module, self.model, dtype)
-        data = _TokenPairs(self, text, objective, tuple(self._iter_notes(config, module)))
         module = _cast_model(module, dtype, device)
+        shapes, notes = review_model(module, config, self.context)
+        data = _TokenPairs(self, text, objective, (*self._iter_notes(config, module), *notes))
         return ModuleTask(
-            self, module, data, None, seed, to_arguments=objective.to_arguments, save_tokenizer=save_tokenizer
+            self,
+            module,
+            data,
+            None,
+            seed,
+            to_arguments=objective.to_arguments,
+            save_tokenizer=save_tokenizer,
+            shapes=shapes,
         )
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:

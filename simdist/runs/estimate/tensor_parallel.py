@@ -8,7 +8,7 @@ from simdist.errors import InputError
 from simdist.machine.limits import PLANNED_TENSOR_PASS_LIMIT
 from simdist.scenario import Scenario, torch_dtype
 from simdist.workloads.decoder import Decoder
-from simdist.workloads.equivalent_decoder import LLAMA_LIKE_TYPES, find_equivalent_decoder
+from simdist.workloads.equivalent_decoder import LLAMA_LIKE_TYPES, find_attention_window, find_equivalent_decoder
 from simdist.workloads.tensor_parallel_decoder import TensorParallelDecoder
 from simdist.workloads.transformers import Transformers
 
@@ -40,6 +40,7 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
         mesh.sequence_parallel,
         scenario.torch_dtype,
         None if loss_dtype is None else torch_dtype(loss_dtype),
+        find_attention_window(scenario.workload) if isinstance(scenario.workload, Transformers) else None,
     )
 
 

@@ -35,6 +35,7 @@ from simdist.workloads.module_adapter.probe import (
     user_generator_message,
 )
 from simdist.workloads.module_adapter.protocols import BatchSource, ModuleSettings
+from simdist.workloads.module_adapter.shape_copy import ShapeCopy
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.partition import Partition
@@ -53,6 +54,7 @@ class ModuleTask(Task):
         validation_data: A separate validation dataset, or None to use the held-out part of ``data``.
         to_arguments: Converts a batch to the form that the module and the loss take, or None if it has that form.
         save_tokenizer: Writes the model's tokenizer to a folder, or None if there is no tokenizer.
+        shapes: A copy of the module on which to count FLOPs, or None to count them on the module.
     """
 
     skips = True
@@ -67,6 +69,7 @@ class ModuleTask(Task):
         *,
         to_arguments: Callable[[Any], Any] | None = None,
         save_tokenizer: Callable[[Path], None] | None = None,
+        shapes: ShapeCopy | None = None,
     ) -> None:
         self._save_tokenizer = save_tokenizer
         self._dtype = next(module.parameters()).dtype
@@ -85,12 +88,12 @@ class ModuleTask(Task):
         self._training = True
         self._values = ModuleStateLoader(module, self._layout)
 
-        start = {name: x.clone() for name, x in self._layout.values().items()}
+        start = self._values.copy_values(self._layout.values())
         #: Initial values of the buffers that training changes, and the values of all other buffers.
         self._changing: dict[str, Tensor] = {}
         self._constants: dict[str, Tensor] = {}
         self._generators: dict[str, tuple[Any, int]] = {}
-        trial = probe_module(self, self._values, start, settings)
+        trial = probe_module(self, self._values, start, settings, shapes)
         self._constants = {name: x for name, x in trial.buffers.items() if name not in trial.changing}
         self._generators, self._probe_batches = trial.generators, trial.batches
         self._footprints: dict[tuple[object, ...], Sequence[Footprint] | None] = {}
@@ -100,18 +103,23 @@ class ModuleTask(Task):
             with self.around(draw):
                 return self.run(start, trial.buffers, MicroBatch(self.batch(slot, 1), draw))
 
+        def loss_of_copy(slot: int, call: Callable[..., Any]) -> Tensor:
+            with self.around(RngKey(slot, 1)):
+                return self._loss_caller.loss(call, self.batch(slot, 1))
+
         with unfreeze_parameters(module):
-            uses = infer_roles(loss(0), self._layout.module_params, module)
+            uses = trial.roles or infer_roles(loss(0), self._layout.module_params, module)
         specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
         losses = [partial(loss, slot) for slot in range(trial.batches)]
+        copy_losses = [partial(loss_of_copy, slot) for slot in range(trial.batches)]
+        names = unit_names(module, settings.units)
+        measure = partial(measure_units, module, losses, self._layout.module_params, specs, names)
         # Seed the RNGs for any random numbers that the backward pass draws.
         with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
-            measured = measure_units(
-                module, losses, self._layout.module_params, specs, unit_names(module, settings.units)
-            )
+            measured = measure() if shapes is None else shapes.measure_units(copy_losses, specs, names, measure)
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
         self._values.load(start, trial.buffers)
@@ -138,7 +146,7 @@ class ModuleTask(Task):
         return self._module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
-        return {name: value.clone() for name, value in self._initial.items()}
+        return self._values.copy_values(self._initial)
 
     def buffers(self) -> dict[str, Tensor]:
         return {name: x.clone() for name, x in self._changing.items()}
