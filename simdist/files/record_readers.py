@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import re
+import unicodedata
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -62,9 +63,12 @@ class RowIndex:
             self.columns = self.columns or list(row)
             self.field = next((name for name in self.candidates if _look_up(row, name) is not None), None)
         label = None if self.field is None else _look_up(row, self.field)
-        label = json.dumps(label, default=str) if isinstance(label, list | dict) else label
+        key = label
+        if isinstance(label, list | dict):  # once escaped, two Unicode forms of a string could not be matched
+            key = unicodedata.normalize("NFC", json.dumps(label, default=str, ensure_ascii=False))
+            label = json.dumps(label, default=str)
         ends.append(end)
-        self.labels.setdefault(path, []).append(self._distinct.setdefault(label, label))
+        self.labels.setdefault(path, []).append(self._distinct.setdefault(key, label))
 
     def select_columns(self, names: Sequence[str]) -> list[str]:
         """Return those of a table's columns that may hold the label."""

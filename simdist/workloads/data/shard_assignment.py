@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+import unicodedata
 from collections.abc import Hashable, Iterable
 
 import numpy as np
@@ -22,8 +23,13 @@ _BALANCED_ITEMS = 50_000
 
 
 def encode_groups(by: str, values: Iterable[Hashable]) -> Groups:
-    """Number the distinct values in sorted order: numbers first, then text. None is a group of its own."""
+    """Number the distinct values in sorted order: numbers first, then text. None is a group of its own.
+
+    Strings that differ only in Unicode form are one value, which is named by its first spelling.
+    """
     seen: dict[Hashable, int] = {}
+    spellings: dict[str, str] = {}
+    values = (spellings.setdefault(unicodedata.normalize("NFC", x), x) if isinstance(x, str) else x for x in values)
     codes = np.fromiter((seen.setdefault(value, len(seen)) for value in values), np.int64)
     ordered = sorted(seen, key=lambda x: (0, x, "") if isinstance(x, int | float) else (1, 0, str(x)))
     ranks = np.argsort([seen[value] for value in ordered])
