@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import RunError
-from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, Params, ValidationFn
+from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, Params, ValidationFn, is_unlabeled
 
 
 class BackwardResult(NamedTuple):
@@ -18,7 +18,7 @@ class BackwardResult(NamedTuple):
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
         loss: The loss, followed by a 1 or 0 for whether each of :attr:`Objective.tracked_params`, if any, received a
-            gradient.
+            gradient, and by the number of micro-batches without labels.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -43,7 +43,7 @@ def compute_gradients(objective: Objective, params: Params, buffers: Params, wor
             accumulate_gradient(total, name, grad, objective)
     return BackwardResult(
         fill_missing_gradients(total, objective, params),
-        append_usage_flags(sum_losses(losses), total, objective),
+        append_usage_flags(sum_losses(losses), total, objective, losses),
         buffers,
     )
 
@@ -90,11 +90,12 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
     }
 
 
-def append_usage_flags(loss: Tensor, reached: Params, objective: Objective) -> Tensor:
-    """Append to ``loss`` a 1 or 0 per tracked parameter, for whether it has a gradient in ``reached``."""
+def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, parts: Sequence[Tensor] = ()) -> Tensor:
+    """Extend ``loss`` as :attr:`BackwardResult.loss` describes, given the gradients and the micro-batches' losses."""
     if not objective.tracked_params:
         return loss
-    return torch.cat([loss.reshape(1), loss.new_tensor([float(name in reached) for name in objective.tracked_params])])
+    flags = [float(name in reached) for name in objective.tracked_params]
+    return torch.cat([loss.reshape(1), loss.new_tensor([*flags, sum(map(is_unlabeled, parts))])])
 
 
 def reject_unexpected_gradient(name: str, micro: MicroBatch, objective: Objective) -> None:

@@ -28,6 +28,7 @@ from simdist.parallelism.local_step import GradientRule, apply_rules
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
+from simdist.parallelism.step_loss import summarize_losses
 from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import StepGradients
 from simdist.parallelism.worker_state import WorkerState as WorkerState
@@ -189,19 +190,12 @@ class Replica(ReplicaEvaluation):
         mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in gradients.losses]
         # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
         gradients.losses.clear()
-        reached: Values = {}
-        if job.told:
-            reached = dict(zip(job.told, (torch.stack(mean).sum(0)[..., 1:] > 0).unbind(-1), strict=True))
-            mean = [loss[..., 0] for loss in mean]
+        loss, reached = summarize_losses(job, mean)
         params, rules = await self.update(updater, state, reduced, reached, step)
         state = await self.advance_average(worker, state._replace(params=params, rules=rules, memories=memories), step)
         if job.measures(step):
             await self.reduction.audit(memories, worker.measuring(True))
-        report: Report = {
-            "train_loss": torch.stack(mean).sum(0) if len(mean) > 1 else mean[0],
-            "val_loss": None,
-            "lr": job.lr(job.rule, step),
-        }
+        report: Report = {"train_loss": loss, "val_loss": None, "lr": job.lr(job.rule, step)}
         if job.stage is not None and not job.stage.is_last:
             report["train_loss"] = None
         if norm is not None:

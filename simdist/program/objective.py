@@ -6,6 +6,7 @@ of these strategies are valid; engines never infer it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -15,6 +16,16 @@ import torch
 from torch import Tensor
 
 Params: TypeAlias = "dict[str, Tensor]"
+
+
+#: The loss of a batch without labels. It adds nothing to a sum, and its sign, which survives scaling and casts,
+#: distinguishes it from a perfect prediction.
+UNLABELED_LOSS = -0.0
+
+
+def is_unlabeled(loss: Tensor) -> bool:
+    """Return whether the loss of one micro-batch is :data:`UNLABELED_LOSS`."""
+    return not loss.is_meta and (value := loss.item()) == 0 and math.copysign(1, value) < 0
 
 
 class RngKey(NamedTuple):
@@ -78,7 +89,8 @@ class Objective:
         trained: Names of the parameters that require gradients, or None for all.
         unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
         tracked_params: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself,
-            then a 1 or 0 per parameter for whether it received a gradient on this worker.
+            then a 1 or 0 per parameter for whether it received a gradient on this worker, then the number of
+            micro-batches without labels.
         joins: Whether an engine may concatenate several workers' batches along dimension 0. The loss of the
             concatenated batch must equal the mean of the individual losses for any parameters, and must use no random
             numbers.

@@ -266,7 +266,7 @@ def _run_trials(
 
 def _read_losses(folder: Path, summary: Mapping[str, Any], metric: Metric) -> RunLosses:
     """Read a run's final metric and first-step loss for the search."""
-    first = float(read_steps(folder / "steps.parquet")["train_loss"][0])
+    first = next((float(x) for x in read_steps(folder / "steps.parquet")["train_loss"] if not math.isnan(x)), math.inf)
     loss = summary.get(metric) if summary["status"] == "done" else math.inf
     if loss is None:
         raise InputError(f"--metric: got {metric!r}, which {folder} did not record; expected another metric")

@@ -24,7 +24,7 @@ from simdist.parallelism.pipeline import tied_weights
 from simdist.parallelism.pipeline.links import PlainLink, StageLink
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker
-from simdist.program.objective import MicroBatch, RngKey
+from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
 from simdist.program.worker import Gradients, PackFn, UsageHint
 from simdist.workloads.stages import StagePass, Tensors
@@ -59,7 +59,7 @@ class StageGradients(NamedTuple):
     """A stage's unreduced gradients of one step, as :class:`simdist.program.worker.Gradients`.
 
     Attributes:
-        value: The loss, or zero before the last stage, followed by the usage flags of :attr:`Job.told`, if any.
+        value: The loss, or zero before the last stage, extended as ``Objective.tracked_params`` describes.
     """
 
     gradients: Values
@@ -116,6 +116,7 @@ class StagePasses:
         like = next(iter(own.values()))
         horizon = count * (step if options.flushes else job.steps)
         total: Values = {}
+        unlabeled = 0
         loss = like.new_zeros((), dtype=torch.promote_types(like.dtype, torch.float32))
 
         def load(number: int) -> MicroBatch:
@@ -153,12 +154,13 @@ class StagePasses:
                 result = self._compute(params, saved["buffers"], tuple(saved["inputs"]), micro, like)
             if stage.is_last and not like.is_meta:
                 loss = loss + (result.outputs[0] / count).to(loss.dtype)
+                unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
                 output_grads = (torch.ones_like(result.outputs[0]) / count,)
             input_grads = self._accumulate(total, *result.backward(output_grads))
             del result, saved
             if stage.previous is not None and stage.previous.differentiated:
                 await link.send(worker, "activation_grads", input_grads, micro)
-        return await self._complete(worker, total, own | options.borrowed, loss, buffers)
+        return await self._complete(worker, total, own | options.borrowed, loss, buffers, unlabeled)
 
     @property
     def _regathers(self) -> bool:
@@ -191,7 +193,7 @@ class StagePasses:
         return input_grads
 
     async def _complete(
-        self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values
+        self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values, unlabeled: int
     ) -> StageGradients:
         """Fill in the gradients of unused parameters, and add those that later stages computed for tied ones."""
         used = set(total)
@@ -208,7 +210,7 @@ class StagePasses:
             # A later stage that did not use a tied parameter returns zeros.
             others = {param.name for param, _ in self.stage.lent} - used
             used |= {name for name in others if loss.is_meta or total[name].any()}
-            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in used) for name in self.job.told])])
+            loss = torch.cat([loss.reshape(1), loss.new_tensor([*(name in used for name in self.job.told), unlabeled])])
         return StageGradients(total, loss, buffers)
 
     @uniform

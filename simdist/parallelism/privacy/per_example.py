@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from simdist.errors import InputError
 from simdist.parallelism.grad_clipping import EPS
-from simdist.program.objective import MicroBatch, Objective, Params, RngKey
+from simdist.program.objective import MicroBatch, Objective, Params, RngKey, is_unlabeled
 
 #: Memory budget in bytes for the per-example gradients of one vectorized pass.
 VMAP_BYTES = 32 * 2**20
@@ -61,7 +61,8 @@ def sum_clipped_gradients(
         for name, x in rows.items():
             clipped = (factors.to(x.dtype) @ x).view(params[name].shape)
             total[name] = total[name].add_(clipped) if name in total else clipped
-    return total, torch.cat(losses).mean()
+    labeled = [loss for loss in losses if objective.differentiate is None or not is_unlabeled(loss)]
+    return total, torch.cat(labeled).mean() if labeled else losses[0][0]
 
 
 def _iter_one_by_one(

@@ -19,6 +19,7 @@ from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchR
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.module_adapter.activation_memory import module_footprints
+from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
@@ -191,7 +192,7 @@ class ModuleTask(Task):
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the loss and the updated buffers. Gradients flow to the module's parameters, not to ``params``."""
-        loss = self.run(params, buffers, micro)
+        loss = skip_empty_means(partial(self.run, params, buffers, micro))
         return loss, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
 
     def measure_norm_statistics(
@@ -240,7 +241,7 @@ class ModuleTask(Task):
     def _differentiate(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
     ) -> MicroBatchResult:
-        loss = part(self.run(params, buffers, micro))
+        loss = part(skip_empty_means(partial(self.run, params, buffers, micro)))
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
         loss.backward()
         gradients = self._values.pop_gradients(params)
