@@ -49,7 +49,7 @@ def report(
     runs: Run | Study | str | Path | Sequence[str | Path],
     out: str | Path | None = None,
     *,
-    target: float | None = None,
+    target: float | str | None = None,
     by: Sequence[str] | None = None,
     settings: Mapping[str, Any] | None = None,
 ) -> Path:
@@ -58,7 +58,7 @@ def report(
     Args:
         runs: a run, a study, or folders that contain runs.
         out: folder for ``report.html`` and ``figures/``. Defaults to the closest folder that contains all runs.
-        target: the loss used for time-to-target comparisons. Defaults to the final loss of the first method.
+        target: the loss to reach, or a metric as in ``"accuracy=0.9"``. Defaults to the final loss of the first method.
         by: dotted config keys by which runs are grouped into the compared methods. Defaults to all keys except the seed
             and tuned hyperparameters.
         settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each

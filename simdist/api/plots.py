@@ -99,7 +99,7 @@ class Plots:
         """Plot final loss against three costs: bytes over the network's slow links, total bytes and simulated time."""
         return self._draw("pareto", None)
 
-    def time_vs_bandwidth(self, ax: Axes | None = None, *, target: float | None = None) -> Axes:
+    def time_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
         """Plot the simulated time to reach a target loss at each bandwidth at which the runs were re-simulated.
 
         Args:

@@ -43,7 +43,7 @@ def report_command(
     out: Path | None,
     changes: Sequence[str] = (),
     shown: Callable[[Path], str] = str,
-    target: float | None = None,
+    target: float | str | None = None,
     group_by: str | None = None,
     csv: Path | None = None,
     latex: bool = False,

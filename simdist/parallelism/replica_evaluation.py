@@ -14,6 +14,7 @@ from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica_statistics import average_buffers
+from simdist.parallelism.validation import average_reports, report_scores, score_batches
 from simdist.parallelism.weight_averaging import blend_averages, recompute_norm_statistics, simulate_averaging
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
@@ -42,29 +43,46 @@ class ReplicaEvaluation:
         """Return the validation loss, using the parameters' moving average if one is kept."""
         return await self.loss_of(worker, await self.parameters(worker, state), state.buffers)
 
+    @uniform
+    async def score_state(self, worker: Worker, state: WorkerState) -> Report:
+        """Like :meth:`validate`, but return ``val_loss`` and the task's other metrics."""
+        return await self.score(worker, await self.parameters(worker, state), state.buffers)
+
     async def loss_of(self, worker: Worker, params: Values, buffers: Values) -> Tensor:
         """Return the validation loss of full parameters that are identical on all workers, at no simulated cost."""
+        loss: Tensor = (await self.score(worker, params, buffers))["val_loss"]
+        return loss
+
+    async def score(self, worker: Worker, params: Values, buffers: Values) -> Report:
+        """Like :meth:`loss_of`, but return ``val_loss`` and the task's other metrics."""
         task, world = self.job.task, worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
         buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
         if self.job.stage is not None:
             return await self._evaluate_stages(worker, self.job.stage, params, buffers)
         buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
+        if task.metrics:
+            scores = await world.sum(score_batches(worker.ops, task, params, buffers))
+            return report_scores(task, [row.sum(-1) for row in scores.unbind(-2)])
         ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
         losses: Tensor = await world.sum(ops.evaluate(task.judge, params, buffers, task.validation))
-        return losses.mean(-1)
+        return {"val_loss": losses.mean(-1)}
 
-    async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Tensor:
-        """Return the validation loss of the assembled model, without codecs. The stages share the batches."""
+    async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
+        """Return the validation metrics of the assembled model, without codecs. The stages share the batches."""
         task, mesh = stage.split.whole, worker.mesh.measuring()
         if any(x.is_meta for x in params.values()):
-            return torch.empty((), device="meta")
+            return {"val_loss": torch.empty((), device="meta")}
         params, buffers = await assemble_params(worker, stage, params), await assemble_buffers(worker, stage, buffers)
         buffers |= await recompute_norm_statistics(replace(self.job, task=task), worker, params, buffers)
-        batches = list(task.validation)[stage.index :: mesh.stages.size]
+        share = slice(stage.index, None, mesh.stages.size)
+        if task.metrics:
+            scores = await mesh.workers.sum(score_batches(worker.ops, task, params, buffers, share))
+            return report_scores(task, (await mesh.stages.sum(torch.stack([row.sum() for row in scores]))).unbind())
+        batches = list(task.validation)[share]
         losses = await mesh.workers.sum(worker.ops.evaluate(task.judge, params, buffers, batches))
         total: Tensor = await mesh.stages.sum(losses.sum())
-        return total / len(task.validation)
+        return {"val_loss": total / len(task.validation)}
 
     @uniform
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
@@ -77,10 +95,10 @@ class ReplicaEvaluation:
             mean: The mean of the replicas' parameters, identical on all workers.
             state: This replica's state.
         """
-        report = {}
+        report: Report = {}
         if self.job.judges != "each":
             params = {piece.name: mean[piece.name] for unit in self.layout.units for piece in unit.pieces}
-            report["val_loss"] = await self.loss_of(worker, params, await self.combine_buffers(worker, state.buffers))
+            report = await self.score(worker, params, await self.combine_buffers(worker, state.buffers))
         if self.job.judges != "mean":
             full, replicas, losses = (
                 await self.whole(worker, self.get_eval_shards(worker, state)),
@@ -91,8 +109,8 @@ class ReplicaEvaluation:
                 # Validation batches are split over all workers, so the replicas are evaluated one at a time.
                 received = await together(*(replicas.broadcast(x, replica) for x in full.values()))
                 buffers = {name: await replicas.broadcast(x, replica) for name, x in state.buffers.items()}
-                losses.append(await self.loss_of(worker, dict(zip(full, received, strict=True)), buffers))
-            report["val_loss" if self.job.judges == "each" else "val_loss_each"] = torch.stack(losses).mean(0)
+                losses.append(await self.score(worker, dict(zip(full, received, strict=True)), buffers))
+            report |= average_reports(losses, "" if self.job.judges == "each" else "_each")
         return report
 
     def local(self, state: WorkerState, stacked: Sequence[Tensor]) -> Values:

@@ -13,8 +13,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bar
 from rich.table import Column, Table
+from rich.text import Text
 
-from simdist.results.io.step_columns import DETECTION_COLUMNS
+from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.units import format_size, format_time
 
 LOADING = "loading the model and data"
@@ -126,6 +127,9 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     table.add_row("steps", str(summary["steps"]))
     table.add_row("train loss", loss("final_train_loss"))
     table.add_row("validation loss", loss("final_val_loss"))
+    for key, value in summary.items():
+        if is_metric_column(key.removeprefix("final_")) and isinstance(value, float):
+            table.add_row(Text(f"validation {key.removeprefix('final_val_')}"), f"{value:.4f}")
     if scores := [f"{name.split('_')[1]} {summary[name]:.1%}" for name in DETECTION_COLUMNS if name in summary]:
         table.add_row("attack detection", ", ".join(scores))
     if (gap := summary.get("spectral_gap")) is not None:

@@ -13,7 +13,7 @@ from simdist.errors import Diverged, format_command
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, params_sha256
-from simdist.results.io.step_columns import DETECTION_COLUMNS
+from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
 from simdist.runs.callbacks import NO_CALLBACKS
 from simdist.runs.folder import summarize_run
 from simdist.runs.observers import RunObserver
@@ -165,6 +165,7 @@ class Session:
         rows = self.recorder.steps
         measured = [row["val_loss"] for row in rows if row["val_loss"] is not None]
         drifts = [row["replica_drift"] for row in rows if row.get("replica_drift") is not None]
+        metrics = {name: x for row in rows for name, x in row.items() if is_metric_column(name) and x is not None}
         summary = {
             "status": status,
             **summarize_run(self.scenario, self.recorder, self.ledger, self._slow_links),
@@ -172,6 +173,7 @@ class Session:
             "final_train_loss_is": self.scenario.schedule.train_loss_is,
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
+            **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 import torch.nn.functional as F
@@ -22,7 +22,7 @@ from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
 from simdist.workloads.partition import Partition, PartitionSetting
 from simdist.workloads.stages import Layer, run_layers
-from simdist.workloads.workload import ParamSpec, Size, Task, Unit, Workload, workloads
+from simdist.workloads.workload import ParamSpec, Scores, Size, Task, Unit, Workload, workloads
 
 PIXELS, CLASSES = 64, 10
 #: Fraction of the images held out for validation. The split is the same for every seed.
@@ -83,6 +83,7 @@ class DigitsTask(Task):
     """The ``digits`` model with its data loaded. A batch is ``(images [batch, pixels] in 0..1, labels [batch])``."""
 
     joins = vectorises = True  # the loss is a mean over images
+    metrics = ("loss", "accuracy")
 
     def __init__(
         self, settings: Digits, examples: TensorBatches, seed: int, dtype: torch.dtype, device: torch.device
@@ -118,6 +119,13 @@ class DigitsTask(Task):
     def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
         """Return the mean cross entropy, in nats."""
         return run_layers(self.list_layers(), params, batch)
+
+    def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
+        correct, layers = 0, self.list_layers()[:-1]
+        for batch in batches:
+            logits = F.linear(run_layers(layers, params, batch), params["head.weight"], params["head.bias"])
+            correct += int((logits.argmax(1) == batch[1]).sum())
+        return super().score(params, buffers, batches) | {"accuracy": (correct, sum(len(y) for _, y in batches))}
 
     def list_layers(self) -> list[Layer]:
         def hidden(name: str, params: dict[str, Tensor], x: Tensor | None, batch: tuple[Tensor, ...]) -> Tensor:

@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Annotated, Any, ClassVar
 
@@ -21,6 +22,7 @@ from simdist.errors import InputError
 from simdist.program.meta_shape_cache import MetaShapeMode
 from simdist.settings import PositiveInt
 from simdist.workloads import hugging_face
+from simdist.workloads.callables import CallablePath
 from simdist.workloads.config_snapshots import list_differences, take_snapshot
 from simdist.workloads.data.corpus import (
     Corpus,
@@ -95,6 +97,8 @@ class Transformers(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        metrics: Function of (logits, targets) of all validation sequences that returns a number or a dict of numbers,
+            recorded as ``val_NAME``. Targets are already shifted, and -100 where there is no label.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
@@ -124,6 +128,7 @@ class Transformers(Workload):
     validation_batches: PositiveInt = 4
     repeat: bool = False
     partition: PartitionSetting = None
+    metrics: CallablePath | None = None
     _stored: _StoredConfig = PrivateAttr(_StoredConfig())
 
     @model_validator(mode="after")
@@ -182,6 +187,7 @@ class Transformers(Workload):
             to_arguments=objective.to_arguments,
             save_tokenizer=save_tokenizer,
             shapes=shapes,
+            find_target=itemgetter(1),
         )
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:

@@ -70,6 +70,8 @@ class ModuleWorkload(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        metrics: Function of (outputs, targets) of all validation examples that returns a number or a dict of numbers,
+            recorded as ``val_NAME``. A classifier records ``val_accuracy`` without it.
     """
 
     saves_model: ClassVar[bool] = True
@@ -93,6 +95,7 @@ class ModuleWorkload(Workload):
     repeat: bool = False
     validation: CallablePath | None = None
     partition: PartitionSetting = None
+    metrics: CallablePath | None = None
 
     @model_validator(mode="after")
     def _one_way_to_validate(self) -> ModuleWorkload:

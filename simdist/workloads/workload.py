@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from simdist.workloads.partition import Partition
 
 Role = Literal["matrix", "embedding", "head", "vector"]
+#: The (sum, count) of each validation metric. The reported value is the quotient of their totals.
+Scores: TypeAlias = "dict[str, tuple[float, float]]"
 
 #: Gradients in the order in which they become ready. Each is paired with its indices into the unit's ``params``; there
 #: are several indices if a model parameter is split into parts.
@@ -138,6 +140,9 @@ class Task(LegacyTask, ABC):
         notes: Messages shown to the user before the run, such as skipped files and assumptions.
         data_shards: The disjoint shards of ``workload.partition``, or None if all workers sample from all the data or
             the task is only planned. Schedules use :meth:`shard_sizes` and :meth:`shard_batch`.
+        metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
+            mean of :meth:`judge`.
+        pools_validation: Whether :meth:`score` needs all validation batches in one call.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
     """
@@ -157,6 +162,8 @@ class Task(LegacyTask, ABC):
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
+    metrics: tuple[str, ...] = ()
+    pools_validation: bool = False
 
     @property
     def counted(self) -> tuple[int, str]:
@@ -289,6 +296,10 @@ class Task(LegacyTask, ABC):
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch as a scalar."""
         return self.loss(params, batch)
+
+    def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
+        """Return the sum and the count of each of :attr:`metrics` over some validation batches."""
+        return {"loss": (sum(float(self.judge(params, buffers, batch)) for batch in batches), len(batches))}
 
     def measure_norm_statistics(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch

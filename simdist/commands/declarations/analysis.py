@@ -147,7 +147,9 @@ def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
     out: OUT = None,
     changes: SET = None,
-    target: Annotated[float | None, typer.Option("--target", metavar="LOSS", help="Target loss for timing.")] = None,
+    target: Annotated[
+        str | None, typer.Option("--target", metavar="LOSS", help="Target loss, or accuracy=0.9.")
+    ] = None,
     group_by: Annotated[
         str | None, typer.Option("--group-by", metavar="KEY,...", help="Scenario keys that define a method.")
     ] = None,

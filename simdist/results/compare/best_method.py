@@ -14,7 +14,7 @@ import numpy as np
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs
-from simdist.results.compare.loss_metrics import LossKind, Target, choose_target, final_loss, loss_curve
+from simdist.results.compare.loss_metrics import CurveKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Ranking, rank_methods
 from simdist.results.compare.stored_labels import modernize_scenario
@@ -90,7 +90,7 @@ def build_target_map(comparison: Comparison, targets: Column | None = None) -> T
         targets = _default_targets(comparison)
     rates = _bandwidth_grid(common)
     return TargetMap(
-        rates, targets, _rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.kind)
+        rates, targets, _rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
     )
 
 
@@ -130,7 +130,7 @@ def build_worker_map(comparison: Comparison) -> WorkerMap | None:
         timed = collect_timings([run for method in methods for run in method.runs])
         if len(methods) > 1 and len(timed.common) > 1 and target.exists:
             rates = _bandwidth_grid(timed.common)
-            rankings[workers] = rates, _rank_on_grid(methods, timed, np.array([target.loss]), rates, target.kind)
+            rankings[workers] = rates, _rank_on_grid(methods, timed, np.array([target.loss]), rates, target.curve)
     return WorkerMap(target, rankings) if len(rankings) > 1 else None
 
 
@@ -157,7 +157,9 @@ def _bandwidth_grid(common: Sequence[float]) -> Column:
     return np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
 
 
-def _rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: LossKind) -> Ranking:
+def _rank_on_grid(
+    methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: CurveKind
+) -> Ranking:
     times = log_seconds_to_targets(methods, targets, [timed.at_bandwidth(rate) for rate in timed.common], kind)
     knots, at = np.log(timed.common), np.log(rates)
     finer = {

@@ -26,6 +26,7 @@ from simdist.results.compare.loss_metrics import (
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.results.io.schemas import Column, read_yaml
+from simdist.results.io.step_columns import is_metric_column
 
 #: scenario keys in which the runs of one method may differ
 _FREE_KEYS = ("steps", "seed", "name", "engine", "checkpoint")
@@ -94,6 +95,10 @@ def _merge_columns(tables: Sequence[StepColumns], finished: bool) -> StepColumns
         for table in tables if finished else ():
             if len(losses := loss_curve(table, kind)[1]):
                 merged[name][len(table["step"]) - 1] = losses[-1]
+    for name in filter(is_metric_column, tables[-1]):
+        merged[name] = np.full(len(merged["step"]), np.nan)
+        for table in (table for table in tables if finished and name in table):
+            merged[name][len(table["step"]) - 1] = table[name][-1]
     return merged
 
 
@@ -136,7 +141,7 @@ def list_budget_caveats(runs: Sequence[Run], target: Target) -> list[str]:
             "and all budgets use the same hyperparameters."
         )
     ]
-    missed = [run for run in merged if run.finished and time_to_loss(run.steps, target.loss, target.kind) is None]
+    missed = [run for run in merged if run.finished and time_to_loss(run.steps, target.loss, target.curve) is None]
     if target.exists and missed:
         labels = dict.fromkeys(str(run.scenario.get("label")) for run in missed)
         caveats.append(

@@ -23,6 +23,7 @@ from simdist.results.compare.loss_metrics import (
     value_at_targets,
 )
 from simdist.results.compare.methods import Method, find_lower_target, group_methods
+from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteReference, OneSiteTimes, find_reference
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
@@ -208,7 +209,7 @@ class Comparison:
         """A sentence that states the target losses and how they were chosen."""
         if not self.target.exists:
             return f"No target: {self.target.rule}."
-        text = f"Target: {self.target.kind} loss {self.target.text}, {self.target.rule}."
+        text = f"Target: {self.target.goal}, {self.target.rule}."
         if self.low_target is not None:
             text += f" Second target: {self.low_target.text}, {self.low_target.rule}."
         return text if self.target.by_hand else f"{text} Set another with --target LOSS."
@@ -224,7 +225,7 @@ class Comparison:
         Each value is an array with one entry per network in :attr:`panel_networks`.
         """
         times = log_seconds_to_targets(
-            self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.kind
+            self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.curve
         )
         return {label: {seed: logs[0] for seed, logs in by_seed.items()} for label, by_seed in times.items()}
 
@@ -259,7 +260,7 @@ class Comparison:
         with np.errstate(divide="ignore"):
             return {
                 method.label: {
-                    run.seed: float(np.log(value_at_targets(run.steps, column(run), target, self.target.kind)[0]))
+                    run.seed: float(np.log(value_at_targets(run.steps, column(run), target, self.target.curve)[0]))
                     for run in method.runs
                 }
                 for method in self.shown
@@ -268,14 +269,14 @@ class Comparison:
 
 def compare(
     paths: Sequence[Path],
-    target: float | None = None,
+    target: float | str | None = None,
     by: Sequence[str] | None = None,
     prepare: Callable[[Sequence[Run]], Sequence[Run]] = list,
 ) -> Comparison:
     """Read the runs at or below ``paths``, group them into methods and choose the target loss.
 
     Args:
-        target: overrides the automatically chosen target loss.
+        target: overrides the automatically chosen target loss, with a loss or a metric such as ``accuracy=0.9``.
         by: dotted scenario keys on which runs must agree to count as one method; by default all except the seed, tuned
             hyperparameters and execution settings such as the engine.
         prepare: adds to the runs before they are compared.
@@ -290,7 +291,7 @@ def compare(
     )
 
 
-def compare_runs(runs: Sequence[Run], target: float | None = None, by: Sequence[str] | None = None) -> Comparison:
+def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Sequence[str] | None = None) -> Comparison:
     """Build a comparison from runs that are already read and labeled; see :func:`compare`."""
     runs = [replace(run, label=modernize_label(run.label)) for run in runs]
     all_methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
@@ -302,7 +303,10 @@ def compare_runs(runs: Sequence[Run], target: float | None = None, by: Sequence[
         best[-1] = baseline
     shown = [method for method in all_methods if method in best]
     drawn = [run for method in shown for run in method.runs]
-    chosen_target = choose_target(drawn, target, baseline.runs if baseline in shown and len(shown) > 1 else ())
+    if isinstance(target, str):
+        chosen_target = parse_target(target, drawn)
+    else:
+        chosen_target = choose_target(drawn, target, baseline.runs if baseline in shown and len(shown) > 1 else ())
     return Comparison(
         runs,
         all_methods,

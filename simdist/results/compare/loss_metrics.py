@@ -21,6 +21,20 @@ USER_TARGET_RULE = "set by the user"
 FINAL_TRAIN_LOSS = "budget_final_train_loss"
 
 
+class Metric(NamedTuple):
+    """A validation metric in place of a loss. Its curve is the column times ``sign``, so that lower is better."""
+
+    column: str
+    sign: int = 1
+
+    @property
+    def name(self) -> str:
+        return self.column.removeprefix("val_")
+
+
+CurveKind: TypeAlias = "LossKind | Metric"
+
+
 # --- loss curves ---------------------------------------------------------------------------------------------------
 
 
@@ -84,7 +98,7 @@ def lacks_loss(run: Run, kind: LossKind) -> bool:
     return (run.launched or run.summary.get("engine") == "plan") and not has_loss(run, kind)
 
 
-def loss_curve(steps: StepColumns, kind: LossKind) -> tuple[Any, Column]:
+def loss_curve(steps: StepColumns, kind: CurveKind) -> tuple[Any, Column]:
     """Return the validation or smoothed training loss as two 1-D arrays: ``steps.parquet`` row indices and losses.
 
     Steps without a loss are left out of the curve and of its means.
@@ -105,7 +119,11 @@ _curves: dict[tuple[int, LossKind], _Curve] = {}
 _CACHED_STEPS = 10_000
 
 
-def _get_curve(steps: StepColumns, kind: LossKind) -> _Curve:
+def _get_curve(steps: StepColumns, kind: CurveKind) -> _Curve:
+    if isinstance(kind, Metric):
+        values = kind.sign * steps.get(kind.column, np.zeros(0))
+        rows = np.flatnonzero(np.isfinite(values))
+        return _Curve(rows, values[rows], _track_progress(values[rows]))
     name = "val_loss" if kind == "validation" else FINAL_TRAIN_LOSS if FINAL_TRAIN_LOSS in steps else "train_loss"
     column = steps[name]
     if (key := (id(column), kind)) in _curves:
@@ -158,7 +176,7 @@ def _find_crossings(losses: Column, progress: Column, targets: Column) -> Column
     return np.where(at == len(losses), np.inf, np.where(exact, at, at - 1 + share))
 
 
-def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: LossKind) -> Column:
+def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: CurveKind) -> Column:
     """Return the value of ``x`` at the point where the loss first reaches each of ``targets``; infinity if never.
 
     ``x`` holds one value per step, such as cumulative seconds or bytes, and is interpolated linearly.
@@ -171,17 +189,17 @@ def value_at_targets(steps: StepColumns, x: Column, targets: Column, kind: LossK
     return np.where(np.isinf(places), np.inf, np.interp(places, near, x[rows[near]]))
 
 
-def time_to_loss(steps: StepColumns, target: float, kind: LossKind = "validation") -> float | None:
+def time_to_loss(steps: StepColumns, target: float, kind: CurveKind = "validation") -> float | None:
     """Return the simulated seconds at which the loss first reaches ``target``, or None if it never does."""
     return _value_at_target(steps, steps["simulated_seconds"], target, kind)
 
 
-def bytes_to_loss(steps: StepColumns, target: float, kind: LossKind = "validation") -> float | None:
+def bytes_to_loss(steps: StepColumns, target: float, kind: CurveKind = "validation") -> float | None:
     """Return the bytes one worker has sent when the loss first reaches ``target``, or None if it never does."""
     return _value_at_target(steps, sent_per_worker(steps), target, kind)
 
 
-def _value_at_target(steps: StepColumns, x: Column, target: float, kind: LossKind) -> float | None:
+def _value_at_target(steps: StepColumns, x: Column, target: float, kind: CurveKind) -> float | None:
     value = float(value_at_targets(steps, x, np.array([target]), kind)[0])
     return value if math.isfinite(value) else None
 
@@ -202,11 +220,38 @@ class Target:
         loss: the target value; NaN if there is no target.
         kind: whether it is a validation or training loss.
         rule: a phrase that explains how the target was chosen, or why there is none.
+        metric: the metric whose curve must reach ``loss``, if any. ``kind`` is then only the loss that figures show.
     """
 
     loss: float
     kind: LossKind
     rule: str
+    metric: Metric | None = None
+
+    @property
+    def curve(self) -> CurveKind:
+        """The curve that must fall to ``loss``."""
+        return self.metric or self.kind
+
+    @property
+    def value(self) -> float:
+        """The target in the unit of its loss or metric."""
+        return self.loss * self.metric.sign if self.metric else self.loss
+
+    @property
+    def quantity(self) -> str:
+        """The name of the metric, or ``loss``."""
+        return self.metric.name if self.metric else "loss"
+
+    @property
+    def goal(self) -> str:
+        """The target as a phrase, such as ``validation loss 2.5``."""
+        return f"{'validation' if self.metric else self.kind} {self.quantity} {self.text}"
+
+    @property
+    def plain_loss(self) -> float | None:
+        """The target if it is a loss, and otherwise None."""
+        return self.loss if self.exists and not self.metric else None
 
     @property
     def exists(self) -> bool:
@@ -218,8 +263,8 @@ class Target:
 
     @property
     def text(self) -> str:
-        """The loss formatted to four significant digits."""
-        return f"{self.loss:.4g}"
+        """The value formatted to four significant digits."""
+        return f"{self.value:.4g}"
 
 
 def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequence[Run] = ()) -> Target:

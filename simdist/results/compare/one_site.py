@@ -57,14 +57,14 @@ def find_reference(
     """Return the fastest of the methods in ``alone`` that reach the target with every seed, or None if none does."""
     goal, seconds = np.array([target.loss]), {}
     for method in (method for method in methods if method.label in alone):
-        by_seed = [value_at_targets(run.steps, alone[method.label].seconds, goal, target.kind) for run in method.runs]
+        by_seed = [value_at_targets(run.steps, alone[method.label].seconds, goal, target.curve) for run in method.runs]
         if np.isfinite(by_seed).all():
             seconds[method.label] = geometric_mean(float(one[0]) for one in by_seed)
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)
     distributed = [method for method in methods if method.runs[0].bottleneck_bytes_per_step != 0]
-    logs = log_seconds_to_targets(distributed, goal, [*map(timings.at_bandwidth, timings.common)], target.kind)
+    logs = log_seconds_to_targets(distributed, goal, [*map(timings.at_bandwidth, timings.common)], target.curve)
     curves = [np.exp(np.mean([*by_seed.values()], axis=0)[0]) for by_seed in logs.values()]
     rate = min((find_break_even(timings.common, curve, seconds[best]) for curve in curves), default=math.inf)
     return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)

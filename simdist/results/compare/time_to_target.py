@@ -24,15 +24,16 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
     for method in comparison.shown:
         timings = [comparison.timings.steps.get(run, {}) for run in method.runs]
         for rate in sorted(set(timings[0]).intersection(*timings)):
-            if mean := _average([time_to_loss(steps[rate], target.loss, target.kind) for steps in timings]):
+            if mean := _average([time_to_loss(steps[rate], target.loss, target.curve) for steps in timings]):
                 seconds.setdefault(method.label, {})[rate] = mean
     return {
-        "target_loss": target.loss if target.exists else None,
+        "target_loss": target.plain_loss,
+        **({"target_metric": target.metric.column, "target_value": target.value} if target.metric else {}),
         "target_kind": target.kind,
         "target_rule": target.rule,
         "seconds_to_target": {label: {f"{rate:.0f}": s for rate, s in one.items()} for label, one in seconds.items()},
         "bytes_to_target_per_worker": {
-            method.label: _average([bytes_to_loss(run.steps, target.loss, target.kind) for run in method.runs])
+            method.label: _average([bytes_to_loss(run.steps, target.loss, target.curve) for run in method.runs])
             for method in comparison.shown
         },
         "fastest": [

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.compare.loss_metrics import LossKind, value_at_targets
+from simdist.results.compare.loss_metrics import CurveKind, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Retiming, Run, StepColumns, get_bandwidth
@@ -45,7 +45,7 @@ class Timings:
 
 
 def log_seconds_to_targets(
-    methods: Sequence[Method], targets: Column, under: Sequence[Mapping[Run, StepColumns]], kind: LossKind
+    methods: Sequence[Method], targets: Column, under: Sequence[Mapping[Run, StepColumns]], kind: CurveKind
 ) -> dict[str, dict[int, Column]]:
     """Return method -> seed -> log simulated seconds to each target loss, of shape [targets, networks].
 

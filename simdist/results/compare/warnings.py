@@ -189,9 +189,10 @@ def list_caveats(
         first, remedy = "first evaluation", "log losses more often" if scripts else "evaluation.every"
         if any(method.runs[0].budgets for method in shown):
             first, remedy = "smallest budget", "add a smaller budget"
+        side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
         caveats.append(
-            f"Below the target {target.text} at the {first}: {', '.join(early)}. Their times are "
-            f"upper bounds; lower the target or {remedy}."
+            f"{side} the target {target.text} at the {first}: {', '.join(early)}. Their times are "
+            f"upper bounds; {verb} the target or {remedy}."
         )
     if len(shown) > 1 and not all(method.lacks_loss(target.kind) for method in shown):
         seeds = {method.label: len(method.runs) for method in shown}
@@ -235,7 +236,7 @@ def _list_script_caveats(shown: Sequence[Method], target: Target) -> list[str]:
 
 
 def _starts_below_target(method: Method, target: Target) -> bool:
-    curves = [loss_curve(run.steps, target.kind)[1] for run in method.runs]
+    curves = [loss_curve(run.steps, target.curve)[1] for run in method.runs]
     return any(len(losses) and losses[0] < target.loss for losses in curves)
 
 
@@ -247,7 +248,7 @@ def _reached_during_decay(methods: Sequence[Method], target: Target) -> Mapping[
     for method in methods:
         schedule: Any = method.runs[0].scenario.get("lr_schedule") or {}
         steps = [
-            value_at_targets(run.steps, run.steps["step"], np.array([target.loss]), target.kind)[0]
+            value_at_targets(run.steps, run.steps["step"], np.array([target.loss]), target.curve)[0]
             for run in method.runs
         ]
         total = int(method.runs[0].scenario.get("steps", 1))

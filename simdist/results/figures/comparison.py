@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 
 from simdist.results.compare.best_method import build_target_map, build_worker_map
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.labels import rate_label
-from simdist.results.compare.loss_metrics import describe_smoothing
+from simdist.results.compare.loss_metrics import Metric, describe_smoothing
+from simdist.results.compare.metric_targets import list_metrics
 from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
 from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
 from simdist.results.figures.footnote import add_footnote
 from simdist.results.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
-from simdist.results.figures.loss import plot_loss_vs_bytes, plot_loss_vs_steps, plot_loss_vs_time, select_thin_lines
+from simdist.results.figures.loss import (
+    plot_loss_vs_bytes,
+    plot_loss_vs_steps,
+    plot_loss_vs_time,
+    plot_metric_vs_steps,
+    select_thin_lines,
+)
 from simdist.results.figures.loss_in_time import draw_loss_in_time
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
@@ -55,6 +63,7 @@ def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> li
     """
     *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
     timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
+    compared += _metrics_vs_steps(comparison)
     figures = [*timelines, *draw_loss_in_time(comparison), *compared, _utilization(comparison, used), nu, drift]
     for drawn in figures:
         if drawn.figure is not None:
@@ -81,6 +90,14 @@ def _loss_vs_steps(comparison: Comparison) -> ReportFigure:
     thin = f" Thin lines: {thin}." if select_thin_lines(comparison) else ""
     caption = f"{_describe_curves(comparison)}{thin} The loss axis may cut off the first 10% of training."
     return ReportFigure("loss_vs_steps", "Loss by step", caption, plot_loss_vs_steps(comparison))
+
+
+def _metrics_vs_steps(comparison: Comparison) -> Iterator[ReportFigure]:
+    caption = "Measured at each evaluation." + (" Bands are 95% confidence intervals." if comparison.seeds > 1 else "")
+    for number, metric in enumerate(map(Metric, list_metrics(comparison.shown_runs))):
+        stem = metric.column if re.fullmatch(r"[a-z0-9_]{1,60}", metric.column) else f"metric_{number}"
+        figure = plot_metric_vs_steps(comparison, metric)
+        yield ReportFigure(f"{stem}_vs_steps", f"Validation {metric.name} by step", caption, figure)
 
 
 def _loss_vs_bytes(comparison: Comparison) -> ReportFigure:
@@ -131,11 +148,11 @@ def _no_bandwidths_reason(comparison: Comparison) -> str:
 
 def _time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
     target = comparison.target
-    title = f"Time to {target.kind} loss {target.text} by bandwidth" if target.exists else "Time to a loss"
+    title = f"Time to {target.goal} by bandwidth" if target.exists else "Time to a loss"
     reached = log_times_by_bandwidth(comparison)
     reason = _no_bandwidths_reason(comparison)
     if comparison.timings.steps and not reached:
-        aim = f"{target.kind} loss {target.text}"
+        aim = target.goal
         reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
     if reason:
         return ReportFigure("time_vs_bandwidth", title, "", None, reason)
@@ -157,6 +174,8 @@ def _best_by_target(comparison: Comparison) -> ReportFigure:
     title = "Fastest method by target loss and bandwidth"
     if len(comparison.shown) < 2:
         return ReportFigure("best_method", title, "", None, "there is only one method", applicable=False)
+    if comparison.target.metric:
+        return ReportFigure("best_method", title, "", None, "the target is not a loss", applicable=False)
     found = build_target_map(comparison) if comparison.target.exists else None
     if found is None or len(found.targets) < 2:
         why = _no_bandwidths_reason(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
@@ -182,7 +201,7 @@ def _best_by_workers(comparison: Comparison) -> ReportFigure:
             "the methods were not compared at several worker counts",
             applicable=False,
         )
-    caption = f"Time to {found.target.kind} loss {found.target.text}. A method is named where its lead is significant."
+    caption = f"Time to {found.target.goal}. A method is named where its lead is significant."
     return ReportFigure("best_by_workers", title, caption, plot_best_by_workers(found.rankings))
 
 

@@ -14,12 +14,13 @@ from matplotlib.lines import Line2D
 
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.loss_metrics import LossKind, describe_smoothing, has_loss, loss_curve
+from simdist.results.compare.loss_metrics import CurveKind, LossKind, Metric, describe_smoothing, has_loss, loss_curve
 from simdist.results.compare.methods import Method
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GRAY,
+    REFERENCE_LINE,
     add_line_legend,
     assign_styles,
     band_opacity,
@@ -160,7 +161,7 @@ def loss_limits(steps: Sequence[StepColumns], kind: LossKind) -> tuple[float, fl
 
 
 def mean_loss_curve(
-    method: Method, tables: Mapping[Run, StepColumns], kind: LossKind, x: XValuesFn
+    method: Method, tables: Mapping[Run, StepColumns], kind: CurveKind, x: XValuesFn
 ) -> tuple[Column, Interval[Column]]:
     """Return a method's loss curve as 1-D arrays (x, loss), averaged over seeds at the steps that all seeds logged."""
     columns = [tables[run] for run in method.averaged_runs]
@@ -182,10 +183,28 @@ def _select_styles(comparison: Comparison) -> dict[str, Any]:
     return {label: style for label, style in assign_styles(comparison).items() if label not in silent}
 
 
-def _draw_curves(axes: Axes, comparison: Comparison, tables: Mapping[Run, StepColumns], x: XValuesFn) -> None:
+@with_style
+def plot_metric_vs_steps(comparison: Comparison, metric: Metric) -> Figure:
+    """Draw each method's mean of a validation metric against steps, with the target if it is on that metric."""
+    figure, [axes] = new_figure(3.9)
+    _draw_curves(axes, comparison, {run: run.steps for run in comparison.shown_runs}, itemgetter("step"), metric)
+    target, entries = comparison.target, []
+    if target.quantity == metric.name:
+        entries.append((axes.axhline(target.value, **REFERENCE_LINE), f"target {target.text}"))
+    axes.set_xlim(left=0)
+    axes.set_xlabel("Optimizer steps")
+    axes.set_ylabel(f"Validation {metric.name}", parse_math=False)
+    drawn = {method.label for method in comparison.shown if metric.column in method.runs[0].steps}
+    add_line_legend(figure, {label: x for label, x in _select_styles(comparison).items() if label in drawn}, entries)
+    return figure
+
+
+def _draw_curves(
+    axes: Axes, comparison: Comparison, tables: Mapping[Run, StepColumns], x: XValuesFn, metric: Metric | None = None
+) -> None:
     for label, style in _select_styles(comparison).items():
         method = next(method for method in comparison.shown if method.label == label)
-        xs, losses = mean_loss_curve(method, tables, comparison.target.kind, x)
+        xs, losses = mean_loss_curve(method, tables, metric or comparison.target.kind, x)
         if losses.count > 1:
             band_style: Any = {
                 "color": style.color,

@@ -74,7 +74,7 @@ def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
     axes.set_yscale("log")
     axes.set_ylim(low, high)
     set_log_ticks(axes.yaxis, low, high, plain_number)
-    axes.set_ylabel(f"Simulated {unit} to {comparison.target.kind} loss {comparison.target.text}\n(log scale)")
+    axes.set_ylabel(f"Simulated {unit} to {comparison.target.goal}\n(log scale)")
     if (found := build_target_map(comparison, np.array([comparison.target.loss]))) is not None:
         if comparison.seeds > 1:  # significance needs several seeds
             spans = find_bandwidth_spans(found.rates, found.ranking, 0)
@@ -97,7 +97,7 @@ def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
             continue
         under = [{run: table[rate] for run, table in zip(method.runs, tables, strict=True)} for rate in rates]
         target = np.array([comparison.target.loss])
-        [by_seed] = log_seconds_to_targets([method], target, under, comparison.target.kind).values()
+        [by_seed] = log_seconds_to_targets([method], target, under, comparison.target.curve).values()
         logs = mean_over_seeds([one[0] for one in by_seed.values()])
         if np.isfinite(logs.mean).all():
             times[method.label] = np.array(rates), logs

@@ -24,7 +24,7 @@ from simdist.errors import InputError
 from simdist.files.folder_format import check_format
 from simdist.files.yaml_io import parse_yaml
 from simdist.results.io.arrow_arrays import to_float64
-from simdist.results.io.step_columns import COLUMNS
+from simdist.results.io.step_columns import COLUMNS, is_metric_column
 from simdist.settings import Settings
 
 Column: TypeAlias = "NDArray[np.float64]"
@@ -343,12 +343,13 @@ def read_steps(path: Path, like: Mapping[str, Column] | None = None) -> dict[str
         name: read_numeric_column(path, table, name, whole=name in NON_NULL_COLUMNS)
         if name in table.column_names and (name in NON_NULL_COLUMNS or table[name].null_count < table.num_rows)
         else unmeasured
-        for name in COLUMNS
+        for name in (*COLUMNS, *filter(is_metric_column, table.column_names))
     }
     for name in ("step", "simulated_seconds", "sent_bytes_total"):
         if np.any(columns[name][1:] < columns[name][:-1]):
             raise damaged_file_error(path, f"{name}: got rows out of order; expected values that never decrease")
     for name, known in (like or {}).items():
-        if np.array_equal(known.view(np.int64), columns[name].view(np.int64)):  # as integers, NaNs are equal
+        # As integers, NaNs are equal.
+        if name not in columns or np.array_equal(known.view(np.int64), columns[name].view(np.int64)):
             columns[name] = known
     return columns

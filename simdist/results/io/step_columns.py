@@ -66,3 +66,8 @@ def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
     if recall is None:
         return {}
     return {"detection_f1": 2 * precision * recall / (precision + recall) if precision and recall else 0.0}
+
+
+def is_metric_column(name: str) -> bool:
+    """Return whether a column holds a validation metric other than a built-in loss, such as ``val_accuracy``."""
+    return name.startswith("val_") and name not in COLUMNS and not name.startswith("val_loss_path")

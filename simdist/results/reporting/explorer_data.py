@@ -71,7 +71,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
     return {
         "loss": loss_label(comparison.runs, kind),
         "limits": loss_limits([*own.values()], kind),
-        "target": comparison.target.loss if comparison.target.exists else None,
+        "target": comparison.target.plain_loss,
         "networks": ["each run's own network" if name == OWN_NETWORK else name for name in networks],
         "lines": [line(method) for method in comparison.shown if not method.lacks_loss(kind)],
     }

@@ -66,9 +66,7 @@ def build_headline_table(comparison: Comparison) -> Table:
     ]
     title = f"Final {comparison.final_kind} loss and bytes per step"
     if target.exists and comparison.has_simulated_time:
-        title = (
-            f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.kind} loss {target.text}"
-        )
+        title = f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.goal}"
         alone = comparison.one_site
         reference: Row = []
         for at, place in enumerate(comparison.panel_networks):
@@ -131,9 +129,9 @@ def _describe_times(comparison: Comparison) -> str:
         return f"There is no target loss, because {target.rule}"
     if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
-    goal, networks = f"{target.kind} loss {target.text}", [*comparison.networks]
+    goal, networks = target.goal, [*comparison.networks]
     found = log_seconds_to_targets(
-        comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.kind
+        comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.curve
     )
     logs = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
     means = {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in logs.items()}

@@ -59,7 +59,7 @@ _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 
 
 def report(
-    paths: Sequence[Path], out: Path | None = None, target: float | None = None, by: Sequence[str] | None = None
+    paths: Sequence[Path], out: Path | None = None, target: float | str | None = None, by: Sequence[str] | None = None
 ) -> Path:
     """Compare the runs at or below ``paths``, write the HTML report and return its path.
 
@@ -154,7 +154,8 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
         "conclusion": state_conclusion(comparison),
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
         "notices": [*comparison.notices(), *comparison.cautions],
-        "target": {"loss": target.loss if target.exists else None, "kind": target.kind, "rule": target.rule},
+        "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
+        | ({"metric": target.metric.column, "value": target.value} if target.metric else {}),
         **{
             name: [{title: _to_json(value) for title, value in row.items()} for row in rows]
             for name, rows in records.items()

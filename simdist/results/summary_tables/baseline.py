@@ -27,9 +27,9 @@ def baseline_table(comparison: Comparison) -> Table:
     header, networks = ["method", "final loss"], comparison.networks
     times: dict[str, dict[int, Any]] = {}
     if target.exists:
-        title += f", and speedup to loss {target.text}"
+        title += f", and speedup to {target.quantity} {target.text}"
         header += networks
-        found = log_seconds_to_targets(comparison.shown, np.array([target.loss]), [*networks.values()], target.kind)
+        found = log_seconds_to_targets(comparison.shown, np.array([target.loss]), [*networks.values()], target.curve)
         times = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
     rows: list[Row] = []
     for method in others:

@@ -114,7 +114,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
 
 
 def _goal(target: Target) -> str:
-    return f"{target.kind} loss {target.text}".removeprefix("validation ")
+    return target.goal.removeprefix("validation ")
 
 
 def _lead_cell(verdict: Verdict, value: Cell, better: str) -> Cell:
@@ -220,7 +220,7 @@ def time_tables(comparison: Comparison) -> list[Table]:
     under = [comparison.timings.at_bandwidth(rate) for rate in rates]
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
     if rates and target.exists:
-        times = log_seconds_to_targets(comparison.shown, np.array([target.loss]), under, target.kind)
+        times = log_seconds_to_targets(comparison.shown, np.array([target.loss]), under, target.curve)
         logs = {label: np.stack([one[0] for one in by_seed.values()], axis=-1) for label, by_seed in times.items()}
         units = [choose_common_unit([one[at] for one in logs.values()], TIME_SCALES) for at in range(len(rates))]
         for method in comparison.shown:
@@ -230,7 +230,7 @@ def time_tables(comparison: Comparison) -> list[Table]:
         ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.averaged_runs] for table in under]
         whole.append([method.label, *(Cell(seconds_text(mean), mean) for mean in map(statistics.fmean, ends))])
     return [
-        Table("times", f"Simulated time to {target.kind} loss {target.text}", header, reached),
+        Table("times", f"Simulated time to {target.goal}", header, reached),
         Table("whole_runs", "Simulated time of whole runs", header, whole),
     ]
 

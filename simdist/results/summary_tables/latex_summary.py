@@ -40,8 +40,8 @@ def paper_table(comparison: Comparison) -> str:
         for at, place in enumerate(comparison.panel_networks):
             means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
-            columns.append(((f"{unit} to loss {target.text} at", place), texts, ranking.at(at)))
-        caption += f", and simulated time to {target.kind} loss {target.text}"
+            columns.append(((f"{unit} to {target.quantity} {target.text} at", place), texts, ranking.at(at)))
+        caption += f", and simulated time to {target.goal}"
     elif comparison.lacks_losses:
         del columns[1]
         times = [comparison.step_seconds[place] for place in comparison.panel_networks]

@@ -52,9 +52,9 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
     if target.exists:
         never = Cell("–" if lacks_loss(run, target.kind) else "never" if run.finished else "not so far")
         for one in tables:
-            time = time_to_loss(one, target.loss, target.kind) if one else math.nan
+            time = time_to_loss(one, target.loss, target.curve) if one else math.nan
             row.append(never if time is None else _cell(time, seconds_text))
-        sent = bytes_to_loss(run.steps, target.loss, target.kind)
+        sent = bytes_to_loss(run.steps, target.loss, target.curve)
         row.append(never if sent is None else _cell(sent, size_text))
     return row
 

@@ -27,7 +27,7 @@ DEFAULT_BANDWIDTHS = (1e8, 3e8, 1e9, 3e9, 1e10, 3e10, 1e11, 4e11)
 
 
 def build_comparison(
-    paths: Sequence[Path], target: float | None = None, by: Sequence[str] | None = None, trusted: Any = ()
+    paths: Sequence[Path], target: float | str | None = None, by: Sequence[str] | None = None, trusted: Any = ()
 ) -> Comparison:
     """Compare the runs below ``paths``, adding one site alone and the bandwidths that imported runs lack.
 

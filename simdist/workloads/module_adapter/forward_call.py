@@ -75,6 +75,14 @@ class LossCaller:
         *inputs, target = batch
         return self._check_scalar(self._loss(called(*inputs), target))
 
+    def find_target(self, batch: Any) -> Any:
+        """Return the target of a batch, or None if it has none."""
+        if self._to_arguments is not None:
+            batch = self._to_arguments(batch)
+        if isinstance(batch, Mapping):
+            return next((batch[key] for key in (self._target, *DEFAULT_TARGET_KEYS) if key in batch), None)
+        return batch[-1] if isinstance(batch, tuple) and len(batch) > 1 else None
+
     def _target_key(self, batch: Mapping[str, Any]) -> str:
         if self._target is not None:
             if self._target not in batch:

@@ -25,6 +25,7 @@ from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
 from simdist.workloads.module_adapter.module_stages import SplitModule
 from simdist.workloads.module_adapter.norm_layers import replace_running_statistics
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
@@ -42,7 +43,7 @@ from simdist.workloads.module_adapter.throughput_unit import infer_throughput_un
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
-from simdist.workloads.workload import Footprint, Task
+from simdist.workloads.workload import Footprint, Scores, Task
 
 
 class ModuleTask(Task):
@@ -56,6 +57,7 @@ class ModuleTask(Task):
         to_arguments: Converts a batch to the form that the module and the loss take, or None if it has that form.
         save_tokenizer: Writes the model's tokenizer to a folder, or None if there is no tokenizer.
         shapes: A copy of the module on which to count FLOPs, or None to count them on the module.
+        find_target: Returns the target of a batch for metrics, or None to use that of the loss.
     """
 
     skips = True
@@ -71,6 +73,7 @@ class ModuleTask(Task):
         to_arguments: Callable[[Any], Any] | None = None,
         save_tokenizer: Callable[[Path], None] | None = None,
         shapes: ShapeCopy | None = None,
+        find_target: Callable[[Any], Any] | None = None,
     ) -> None:
         self._save_tokenizer = save_tokenizer
         self._dtype = next(module.parameters()).dtype
@@ -82,6 +85,7 @@ class ModuleTask(Task):
         self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
         self._layout = ParamLayout(module, settings.split)
         self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
+        self._find_target = find_target or self._loss_caller.find_target
         self._device = next(module.parameters()).device
         if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
@@ -123,7 +127,13 @@ class ModuleTask(Task):
             measured = measure() if shapes is None else shapes.measure_units(copy_losses, specs, names, measure)
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
-        self._values.load(start, trial.buffers)
+        self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)
+        self.metrics, self.pools_validation = ("loss",), settings.metrics is not None
+        # A library's language model is no classifier, so it needs no pass to find that out.
+        if self._device.type != "meta" and (shapes is None or self.pools_validation):
+            with torch.no_grad():
+                self.metrics = self._metrics.detect(self._predict(start, trial.buffers, x) for x in self.validation)
+        self.load(start, trial.buffers)
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -251,13 +261,23 @@ class ModuleTask(Task):
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch in eval mode, with the same random numbers in every evaluation."""
-        index, data = batch
+        return self._predict(params, buffers, batch).loss
+
+    def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
+        return self._metrics.score(self._predict(params, buffers, batch) for batch in batches)
+
+    def _predict(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Prediction:
+        (index, data), outputs = batch, list[Any]()
+
+        def compute_loss() -> Tensor:
+            self._values.load(params, buffers)
+            return self.compute_loss(data, params, outputs)
+
         self._set_mode(training=False)
-        self._values.load(params, buffers)
         with seed_global_rngs(f"validation/{index}"):
-            loss = self.compute_loss(data, params).detach()
+            loss = skip_empty_means(compute_loss).detach()
         self._check_constants("during validation")
-        return loss
+        return Prediction(loss, select_logits(outputs[-1]), self._find_target(data))
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
         """Load ``params`` and ``buffers`` into the module and return the training loss of the micro-batch ``micro``."""
@@ -269,8 +289,8 @@ class ModuleTask(Task):
         self._set_mode(training=True)
         self._values.load(params, buffers)
 
-    def compute_loss(self, data: Any, params: dict[str, Tensor]) -> Tensor:
-        """Return the loss of a batch for the module as it is, which must hold ``params``."""
+    def compute_loss(self, data: Any, params: dict[str, Tensor], outputs: list[Any] | None = None) -> Tensor:
+        """Return the loss of a batch for the module, which must hold ``params``; append its output to ``outputs``."""
         dtype = next(iter(params.values())).dtype
 
         def prepare_input(x: Any) -> Any:
@@ -281,11 +301,14 @@ class ModuleTask(Task):
             # Always copy: the module may modify its input in place or set requires_grad on it.
             return x.to(dtype) if cast else x.clone()
 
-        with grouped_mm_in_any_dtype(self._device):
-            return self._loss_caller.loss(self._call_module, tree_map(prepare_input, data))
+        def call_module(*args: Any, **kwargs: Any) -> Any:
+            output = self._cast_output(self._module(*args, **kwargs))
+            if outputs is not None:
+                outputs.append(output)
+            return output
 
-    def _call_module(self, *args: Any, **kwargs: Any) -> Any:
-        return self._cast_output(self._module(*args, **kwargs))
+        with grouped_mm_in_any_dtype(self._device):
+            return self._loss_caller.loss(call_module, tree_map(prepare_input, data))
 
     def _cast_output(self, output: Any) -> Any:
         dtype = self.output_dtype

@@ -1,0 +1,44 @@
+"""The validation loss and metrics of a task, computed by several workers with a result that is independent of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from simdist.parallelism.layout import Values
+from simdist.program.program import Report
+from simdist.program.worker import WorkerOps
+
+if TYPE_CHECKING:
+    from simdist.workloads.workload import Scores, Task
+
+
+def score_batches(ops: WorkerOps, task: Task, params: Values, buffers: Values, share: slice = slice(None)) -> Tensor:
+    """Return the sum and the count of each of ``task.metrics`` as [..., 2 * metrics, groups of batches].
+
+    The entries of other workers' groups are zero. ``share`` selects the groups of one pipeline stage.
+    """
+    groups = ([task.validation] if task.pools_validation else [[batch] for batch in task.validation])[share]
+    scores: dict[int, Scores] = {}
+
+    def read(name: str, part: int, params: Values, buffers: Values, group: int) -> Tensor:
+        if group not in scores:
+            scores[group] = task.score(params, buffers, groups[group])
+        return torch.tensor(scores[group].get(name, (0, 0))[part], dtype=torch.float64)
+
+    readers = [partial(read, name, part) for name in task.metrics for part in range(2)]
+    return torch.stack([ops.evaluate(reader, params, buffers, range(len(groups))) for reader in readers], -2)
+
+
+def report_scores(task: Task, totals: Sequence[Tensor]) -> Report:
+    """Return the columns ``val_<metric>``, given each row of :func:`score_batches` summed over workers and groups."""
+    return {f"val_{name}": totals[2 * i] / totals[2 * i + 1] for i, name in enumerate(task.metrics)}
+
+
+def average_reports(reports: Sequence[Report], suffix: str = "") -> Report:
+    """Return the mean of several models' validation columns, with ``suffix`` after each name."""
+    return {f"{name}{suffix}": torch.stack([report[name] for report in reports]).mean(0) for name in reports[0]}
