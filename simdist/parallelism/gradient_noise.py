@@ -10,6 +10,7 @@ from torch import Tensor
 
 from simdist.parallelism.layout import Values
 from simdist.program import Worker
+from simdist.program.forward_segment import CostScales
 
 if TYPE_CHECKING:
     from simdist.parallelism.replica import Replica, WorkerState
@@ -60,7 +61,7 @@ async def measure_gradient_noise(
         return torch.cat([gradients[p.name].flatten(-len(p.shape)) for p in replica.layout.moving], -1).to(dtype)
 
     async def compute_gradient(micro: int) -> Tensor:
-        await _simulate_pass(replica, testing)
+        await _simulate_pass(replica, testing, job.batch_costs.select(worker, step, micro))
         gradients = worker.ops.gradients(replace(job.objective(step, (micro,)), count=1), full, buffers)
         packed = gradients.packed(flatten, "own")
         gradients.release()
@@ -89,11 +90,11 @@ def _dot(x: Tensor, y: Tensor) -> Tensor:
     return (x * y).sum(-1)
 
 
-async def _simulate_pass(replica: Replica, worker: Worker) -> None:
+async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -> None:
     """Simulate the time of one micro-batch's forward and backward passes, and of the sums over its gradient."""
     job, passes = replica.job, replica.layout.passes
-    flops = sum(segment.forward_flops for segment in passes.forward)
-    for segment in (segment for segment in passes.backward if segment.runs):
+    flops = sum(segment.scale(scales).forward_flops for segment in passes.forward)
+    for segment in (segment.scale(scales) for segment in passes.backward if segment.runs):
         recomputed = 0.0 if segment.unit.root else getattr(segment.unit.again, job.activation_checkpointing)
         flops += segment.backward_flops + recomputed * segment.forward_flops
     numel = sum(unit.numel for unit in replica.layout.units)

@@ -14,6 +14,7 @@ from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.swa import SWASettings
+from simdist.parallelism.batch_costs import BatchCosts
 from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
 from simdist.parallelism.local_step import GradientRule, GradientTransform
@@ -220,6 +221,11 @@ class Job:
         for transform in self.transforms:
             objective = transform.adapt(objective, step, micros, data_shard)
         return objective
+
+    @cached_property
+    def batch_costs(self) -> BatchCosts:
+        """The FLOPs of each micro-batch, relative to those of the task's units."""
+        return BatchCosts(self.task, self.accumulate, self.mesh.shards, self.uniform)
 
     @cached_property
     def stacked_loss(self) -> StackedLossFn | None:

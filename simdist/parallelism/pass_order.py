@@ -16,7 +16,7 @@ import torch
 
 from simdist.compute_types import Checkpointing, MatmulDtype
 from simdist.program import Worker, together
-from simdist.program.forward_segment import ForwardSegment
+from simdist.program.forward_segment import CostScales, ForwardSegment
 
 if TYPE_CHECKING:
     from simdist.parallelism.unit_layout import UnitLayout
@@ -47,6 +47,13 @@ class SegmentPass(NamedTuple):
     completes: bool = False
     frees: bool = False
     stretch: int | None = None
+
+    def scale(self, scales: CostScales | None) -> SegmentPass:
+        """Return the segment with the FLOPs of one batch."""
+        if not scales or self.unit.name not in scales:
+            return self
+        forward, backward = scales[self.unit.name]
+        return self._replace(forward_flops=self.forward_flops * forward, backward_flops=self.backward_flops * backward)
 
 
 class PassOrder(NamedTuple):

@@ -33,6 +33,7 @@ from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import StepGradients
 from simdist.parallelism.worker_state import WorkerState as WorkerState
 from simdist.program import Worker, together
+from simdist.program.forward_segment import CostScales
 from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Donation, Report
 from simdist.program.worker import Gradients
@@ -217,7 +218,8 @@ class Replica(ReplicaEvaluation):
             buffers = await self._broadcast_buffers(worker, buffers)
             gradients: Gradients | None = None
             for micro in micros:
-                full = await self.forward(worker, local)
+                scales = job.batch_costs.select(worker, step, micro, data_shard)
+                full = await self.forward(worker, local, scales)
                 if gradients is None:
                     # Parameters do not change until the update, so the first gather serves all micro-batches.
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
@@ -228,10 +230,10 @@ class Replica(ReplicaEvaluation):
                     losses.append(gradients.loss())
                 del full
                 for _ in range(sum(one.extra_backward_passes for one in job.transforms)):
-                    await self.backward(worker, local, {}, memories, step)
+                    await self.backward(worker, local, {}, memories, step, scales=scales)
                 last = micro == micros[-1]
                 gradient_shards, new_memories = await self.backward(
-                    worker, local, packed if last else {}, memories, step
+                    worker, local, packed if last else {}, memories, step, scales=scales
                 )
                 memories = {**memories, **new_memories}
                 reduced = {name: reduced[name] + x if name in reduced else x for name, x in gradient_shards.items()}
@@ -285,13 +287,13 @@ class Replica(ReplicaEvaluation):
 
     # -- passes -------------------------------------------------------------------------------------------------------
 
-    async def forward(self, worker: Worker, local: Values) -> Values:
+    async def forward(self, worker: Worker, local: Values, scales: CostScales | None = None) -> Values:
         """Simulate forward unit by unit, and return the gathered parameters in the compute dtype."""
         full: Values = {}
         for segment in self.layout.passes.forward:
             for unit in segment.gathers:
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment, self.job.computes_in)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
         for unit in self.layout.units:
             if unit.pieces[0].name not in full:
@@ -318,6 +320,7 @@ class Replica(ReplicaEvaluation):
         memories: CompressionStates,
         step: int,
         computes: bool = True,
+        scales: CostScales | None = None,
     ) -> tuple[Values, CompressionStates]:
         """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete.
 
@@ -326,7 +329,7 @@ class Replica(ReplicaEvaluation):
         reduced: Values = {}
         new: CompressionStates = {}
         crossings: dict[tuple[Piece, ...], PendingReduction] = {}
-        for segment in self.layout.passes.backward:
+        for segment in (segment.scale(scales) for segment in self.layout.passes.backward):
             unit = segment.unit
             for needed in segment.gathers if computes else ():
                 await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))

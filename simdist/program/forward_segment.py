@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 
 class ForwardSegment(NamedTuple):
@@ -25,3 +25,7 @@ class ForwardSegment(NamedTuple):
     begins: bool = True
     ends: bool = True
     differentiated: bool = True
+
+
+#: Factors on the (forward, backward) FLOPs of FSDP units for one batch, by unit name. Units that are absent have 1.
+CostScales: TypeAlias = "dict[str, tuple[float, float]]"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +21,7 @@ from simdist.compat.legacy_activation_memory import derive_footprints
 from simdist.compat.legacy_mixins import LegacyTask
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.errors import InputError
-from simdist.program.forward_segment import ForwardSegment
+from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
 from simdist.settings import Settings
@@ -143,6 +143,8 @@ class Task(LegacyTask, ABC):
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
             mean of :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
+        scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
+        saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
     """
@@ -164,6 +166,8 @@ class Task(LegacyTask, ABC):
     tensor_split: TensorSplit | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
+    saves_adapter_only: bool = False
+    scale_costs: Callable[[Any], CostScales] | None = None
 
     @property
     def counted(self) -> tuple[int, str]:
@@ -184,7 +188,7 @@ class Task(LegacyTask, ABC):
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return the batch for ``slot`` in ``step``. Tensor shapes must be the same for all slots.
+        """Return the batch for ``slot`` in ``step``. Tensor shapes may vary only with :attr:`scale_costs`.
 
         A slot is a worker or, with gradient accumulation, one micro-batch of a worker (see
         :class:`simdist.program.objective.RngKey`). Examples depend only on their position in the step's global batch:
@@ -316,7 +320,7 @@ class Task(LegacyTask, ABC):
         return values
 
     def save_config(self, folder: Path) -> None:
-        """Write the files other than weights that are needed to load the model, such as a tokenizer, to ``folder``."""
+        """Write what loads the model of the latest :meth:`state_dict`, such as a tokenizer or adapter."""
 
 
 class Size(NamedTuple):

@@ -24,6 +24,7 @@ from simdist.parallelism.pipeline import tied_weights
 from simdist.parallelism.pipeline.links import PlainLink, StageLink
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker
+from simdist.program.forward_segment import CostScales
 from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
 from simdist.program.worker import Gradients, PackFn, UsageHint
@@ -130,7 +131,8 @@ class StagePasses:
                     options.borrowed = {name: job.precision.computing(x) for name, x in borrowed.items()}
                 micro, params = load(ahead), own | options.borrowed
                 inputs = await link.receive(worker, "activations", micro) if stage.index else ()
-                await self._record_forward(worker, local if self._regathers and ahead > (step - 1) * count else {})
+                regathered = local if self._regathers and ahead > (step - 1) * count else {}
+                await self._record_forward(worker, regathered, job.batch_costs.measure(micro))
                 result = self._compute(params, buffers, inputs, micro, like)
                 stashed = params if options.stashes else None
                 waiting.append({"inputs": list(inputs), "buffers": buffers, "params": stashed, "step": step})
@@ -146,7 +148,7 @@ class StagePasses:
                 continue
             micro = load(number)
             output_grads = () if stage.is_last else await link.receive(worker, "activation_grads", micro)
-            await self._record_backward(worker, local if self._regathers else {})
+            await self._record_backward(worker, local if self._regathers else {}, job.batch_costs.measure(micro))
             params = saved["params"] or own | options.borrowed
             if number in options.graphs:
                 result = options.graphs.pop(number)
@@ -224,20 +226,22 @@ class StagePasses:
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     @uniform
-    async def _record_forward(self, worker: Worker, local: Values) -> None:
+    async def _record_forward(self, worker: Worker, local: Values, scales: CostScales) -> None:
         """Simulate the time of a forward pass and, if ``local`` holds the shards, of gathering them again."""
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment, self.job.computes_in)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
 
     @uniform
-    async def _record_backward(self, worker: Worker, local: Values) -> None:
+    async def _record_backward(self, worker: Worker, local: Values, scales: CostScales) -> None:
         """Like :meth:`_record_forward`, for a backward pass."""
         for segment in self.layout.passes.backward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if segment.runs:
-                await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
+                await compute_backward(
+                    worker, segment.scale(scales), self.job.computes_in, self.job.activation_checkpointing
+                )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)

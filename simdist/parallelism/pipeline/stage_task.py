@@ -69,6 +69,7 @@ class StageTask(Task):
         whole = self.split.whole
         self.samples_per_step, self.unit, self.skips = whole.samples_per_step, whole.unit, whole.skips
         self.examples, self.data_shards, self.tensor_split = whole.examples, whole.data_shards, whole.tensor_split
+        self.scale_costs = whole.scale_costs
 
     @property
     def is_last(self) -> bool:
