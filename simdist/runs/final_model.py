@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +16,7 @@ from simdist.compat.parameter_names import add_stored_names
 from simdist.errors import InputError, RunError
 from simdist.results.io.atomic import atomic_file_set
 from simdist.results.io.checkpoints import FOLDER
-from simdist.results.io.model_files import MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
+from simdist.results.io.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
 from simdist.runs.sweep.runner import read_summary
 
 if TYPE_CHECKING:
@@ -45,18 +46,25 @@ def export_final_model(session: Session, values: dict[str, Tensor]) -> tuple[dic
         )
     own, further = _split_models(values, params | buffers)
     state = to_state_dict(task, own)
+    weights_file = ADAPTER_FILE if task.saves_adapter_only else WEIGHTS_FILE
     requested = scenario.checkpoint.save_model
     if (scenario.workload.saves_model or further) if requested is None else requested:
         session.recorder.check_not_moved()
         (folder / MODEL_FOLDER).mkdir(exist_ok=True)
-        with atomic_file_set(folder / MODEL_FOLDER, last=WEIGHTS_FILE) as draft:
-            _write_weights(state, draft / WEIGHTS_FILE, session.log)
+        with atomic_file_set(folder / MODEL_FOLDER, last=weights_file) as draft:
+            if not task.saves_adapter_only:
+                _write_weights(state, draft / WEIGHTS_FILE, session.log)
+            task.save_config(draft)
             for name, model in further.items():
                 _write_weights(to_state_dict(task, model), draft / f"{name}.safetensors", session.log)
-            task.save_config(draft)
+            for path in draft.rglob(ADAPTER_FILE):
+                path.chmod(draft.stat().st_mode & 0o666)
+            # Named adapters are folders, which cannot replace those of an earlier step.
+            for path in filter(Path.is_dir, draft.iterdir()):
+                shutil.rmtree(folder / MODEL_FOLDER / path.name, ignore_errors=True)
         session.extra["saved_model"] = MODEL_FOLDER
-    elif (folder / WEIGHTS_PATH).exists():
-        session.log(f"warning: {WEIGHTS_PATH} is from an earlier step; checkpoint.save_model=true would replace it")
+    elif (folder / (saved := f"{MODEL_FOLDER}/{weights_file}")).exists():
+        session.log(f"warning: {saved} is from an earlier step; checkpoint.save_model=true would replace it")
     if session.stopped and not scenario.lockstep and "saved_model" not in session.extra:
         # The workers in this checkpoint are at different steps, so the model cannot be gathered from it.
         checkpoint = _locate_checkpoint(folder, session.recorder.steps[-1]["step"])
@@ -96,15 +104,15 @@ def _list_parameter_names(task: Task) -> set[str]:
     return {spec.name for unit in task.units for spec in unit.params}
 
 
-def load_saved_model(folder: Path) -> dict[str, Tensor] | None:
-    """Return the state dict that the run in ``folder`` saved after its last step, or None if it saved none.
+def load_saved_model(folder: Path, file: str = WEIGHTS_FILE) -> dict[str, Tensor] | None:
+    """Return the tensors that the run in ``folder`` saved after its last step, or None if it saved none.
 
     Raises:
         InputError: if the file is damaged.
     """
-    path, summary = folder / WEIGHTS_PATH, read_summary(folder)
+    path, summary = folder / MODEL_FOLDER / file, read_summary(folder)
     if "saved_model" not in summary:
-        path = _locate_checkpoint(folder, summary.get("steps", 0)) / WEIGHTS_FILE
+        path = _locate_checkpoint(folder, summary.get("steps", 0)) / file
     if not path.is_file():
         return None
     try:

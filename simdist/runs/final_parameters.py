@@ -17,6 +17,7 @@ from simdist.compat.transformers_runs import find_model_overrides
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at
 from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
+from simdist.results.io.model_files import ADAPTER_FILE
 from simdist.runs.builders import build_engine, build_event_engine, build_job, build_task
 from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
@@ -24,6 +25,7 @@ from simdist.runs.final_model import load_saved_model, to_state_dict
 from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
+from simdist.workloads.lora import load_adapter
 from simdist.workloads.module_adapter.module_task import ModuleTask
 
 if TYPE_CHECKING:
@@ -42,7 +44,7 @@ def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Cal
     Raises:
         InputError: if the run saved neither its model nor a checkpoint of its last step.
     """
-    if not (state := load_saved_model(folder)):
+    if not (state := load_saved_model(folder) or _load_adapted_model(folder, get_scenario)):
         return load_final_parameters(folder, get_scenario())
     patterns = settings["workload"].get("split")
     if not isinstance(patterns, Mapping) or not patterns:
@@ -59,6 +61,19 @@ def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Cal
         return split_weights().get(name) if is_split else None
 
     return AliasedStateDict(state, find_matrix)
+
+
+def _load_adapted_model(folder: Path, get_scenario: Callable[[], Scenario]) -> dict[str, Tensor] | None:
+    """Return the state dict of the pretrained model with the run's adapter, or None unless only that was saved."""
+    if not (weights := load_saved_model(folder, ADAPTER_FILE)):
+        return None
+    task = build_task(
+        override(restore_model(get_scenario(), folder), {"engine.name": "inline", "engine.device": "cpu"})
+    )
+    if not (isinstance(task, ModuleTask) and task.saves_adapter_only):
+        return None
+    load_adapter(task.module, weights)
+    return dict(task.module.state_dict())
 
 
 def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:

@@ -3,6 +3,7 @@
 from simdist.workloads.byte_gpt import ByteGPT
 from simdist.workloads.decoder import Decoder
 from simdist.workloads.digits import Digits
+from simdist.workloads.lora import LoRA
 from simdist.workloads.partition import Partition
 from simdist.workloads.synthetic_regression import Teacher
 from simdist.workloads.transformers import Transformers
@@ -13,6 +14,7 @@ __all__ = [
     "ByteGPT",
     "Decoder",
     "Digits",
+    "LoRA",
     "ModuleWorkload",
     "ParamSpec",
     "Partition",

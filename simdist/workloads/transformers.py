@@ -35,6 +35,7 @@ from simdist.workloads.data.corpus import (
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.gpu_kernels.review import review_model
+from simdist.workloads.lora import LoRASetting
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
@@ -97,6 +98,7 @@ class Transformers(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        lora: Low-rank adapters to train in place of the weights: a rank, or ``{rank, alpha, target_modules, ...}``.
         metrics: Function of (logits, targets) of all validation sequences that returns a number or a dict of numbers,
             recorded as ``val_NAME``. Targets are already shifted, and -100 where there is no label.
     """
@@ -128,6 +130,7 @@ class Transformers(Workload):
     validation_batches: PositiveInt = 4
     repeat: bool = False
     partition: PartitionSetting = None
+    lora: LoRASetting = None
     metrics: CallablePath | None = None
     _stored: _StoredConfig = PrivateAttr(_StoredConfig())
 
@@ -175,10 +178,14 @@ class Transformers(Workload):
                 )
         objective = TextObjective(module, self.model, self.context)
         check_module(module, self.model, dtype)
+        model_notes = tuple(self._iter_notes(config, module))
+        if self.lora is not None:
+            task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
+            module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
         module = _cast_model(module, dtype, device)
         shapes, notes = review_model(module, config, self.context)
-        data = _TokenPairs(self, text, objective, (*self._iter_notes(config, module), *notes))
-        return ModuleTask(
+        data = _TokenPairs(self, text, objective, (*model_notes, *notes))
+        task = ModuleTask(
             self,
             module,
             data,
@@ -189,12 +196,16 @@ class Transformers(Workload):
             shapes=shapes,
             find_target=itemgetter(1),
         )
+        task.saves_adapter_only = self.lora is not None and self.pretrained and not task.buffers()
+        return task
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:
         if self.stored_config is not None:
             with suppress(InputError):  # the model's folder may be gone
                 if differences := list(list_differences(self.stored_config, take_snapshot(self._resolve_config()))):
                     yield f"{self.model!r} keeps the configuration of the stored run: {', '.join(differences)}"
+        if self.lora is not None and not self.pretrained and not next(module.parameters()).is_meta:
+            yield "workload.lora adapts frozen random weights; workload.pretrained: true loads the published ones"
         trained, saved_as = type(module).__name__, config.architectures or ()
         if saved_as and trained not in saved_as:
             yield (

@@ -14,6 +14,7 @@ from simdist.workloads.callables import CallablePath, call_user_function, import
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
 from simdist.workloads.data.windows import VALIDATION_BATCH
+from simdist.workloads.lora import LoRASetting
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.forward_call import drop_metadata
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
@@ -70,6 +71,7 @@ class ModuleWorkload(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        lora: Low-rank adapters to train in place of the weights: a rank, or ``{rank, alpha, target_modules, ...}``.
         metrics: Function of (outputs, targets) of all validation examples that returns a number or a dict of numbers,
             recorded as ``val_NAME``. A classifier records ``val_accuracy`` without it.
     """
@@ -95,6 +97,7 @@ class ModuleWorkload(Workload):
     repeat: bool = False
     validation: CallablePath | None = None
     partition: PartitionSetting = None
+    lora: LoRASetting = None
     metrics: CallablePath | None = None
 
     @model_validator(mode="after")
@@ -131,5 +134,6 @@ class ModuleWorkload(Workload):
                     call_user_function(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH
                 )
             validation_data = data(dataset, self.validation, take=None, validation_fraction=1.0)
-        module, select = move_and_cast(module, dtype, device), drop_metadata(module, self.partition, self.target)
+        select = drop_metadata(module, self.partition, self.target)
+        module = move_and_cast(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
         return ModuleTask(self, module, training, validation_data, seed, to_arguments=select)

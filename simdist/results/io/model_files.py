@@ -3,3 +3,5 @@
 MODEL_FOLDER = "model"
 WEIGHTS_FILE = "model.safetensors"
 WEIGHTS_PATH = f"{MODEL_FOLDER}/{WEIGHTS_FILE}"
+#: The weights of a PEFT adapter.
+ADAPTER_FILE = "adapter_model.safetensors"

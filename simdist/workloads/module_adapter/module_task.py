@@ -18,6 +18,7 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
+from simdist.workloads.lora import save_adapter
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
@@ -103,17 +104,16 @@ class ModuleTask(Task):
         self._generators, self._probe_batches = trial.generators, trial.batches
         self._footprints: dict[tuple[object, ...], Sequence[Footprint] | None] = {}
 
-        def loss(slot: int) -> Tensor:
-            draw = RngKey(slot, 1)
-            with self.around(draw):
-                return self.run(start, trial.buffers, MicroBatch(self.batch(slot, 1), draw))
+        def loss(slot: int, batch: Any) -> Tensor:
+            with self.around(draw := RngKey(slot, 1)):
+                return self.run(start, trial.buffers | self._constants, MicroBatch(batch, draw))
 
-        def loss_of_copy(slot: int, call: Callable[..., Any]) -> Tensor:
+        def loss_of_copy(slot: int, batch: Any, call: Callable[..., Any]) -> Tensor:
             with self.around(RngKey(slot, 1)):
-                return self._loss_caller.loss(call, self.batch(slot, 1))
+                return self._loss_caller.loss(call, batch)
 
         with unfreeze_parameters(module):
-            uses = trial.roles or infer_roles(loss(0), self._layout.module_params, module)
+            uses = trial.roles or infer_roles(loss(0, self.batch(0, 1)), self._layout.module_params, module)
         specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         initial_state = {**trial.buffers, **self._initial}
@@ -132,8 +132,8 @@ class ModuleTask(Task):
         # A library's language model is no classifier, so it needs no pass to find that out.
         if self._device.type != "meta" and (shapes is None or self.pools_validation):
             with torch.no_grad():
-                self.metrics = self._metrics.detect(self._predict(start, trial.buffers, x) for x in self.validation)
-        self.load(start, trial.buffers)
+                self.metrics = self._metrics.detect(self._predict(start, self._changing, x) for x in self.validation)
+        self.load(start, trial.buffers | self._constants)
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -178,6 +178,7 @@ class ModuleTask(Task):
         return {part: x.reshape(self._initial[part].shape) for part, x in parts.items()}
 
     def save_config(self, folder: Path) -> None:
+        save_adapter(self._module, folder, self.saves_adapter_only)
         hugging_face.save_config(self._module, folder)
         if self._save_tokenizer is not None:
             self._save_tokenizer(folder)
