@@ -135,10 +135,19 @@ def extract_json_text(data: bytes, path: Path, field: str, index: RowIndex | Non
     Raises:
         InputError: if a row is not an object with a string in ``field``. The message identifies the row.
     """
+    return extract_text(iter_json_rows(data, path, field), path, field, index)
+
+
+def extract_text(rows: Iterable[tuple[str, Any]], path: Path, field: str, index: RowIndex | None) -> bytearray:
+    """Concatenate the text of rows, each of which is given with its location."""
+    return _concatenate(((_text_of_row(row, where, field), row) for where, row in rows), path, index)
+
+
+def iter_json_rows(data: bytes, path: Path, field: str) -> Iterator[tuple[str, Any]]:
+    """Yield the location and the value of each row. A string in an array becomes the value of ``field``."""
     if re.match(rb"\s*```", data):
         data = strip_code_fence(data.decode("latin-1")).encode("latin-1")  # Latin-1 preserves every byte.
-    rows = _array_rows(data, path, field) if re.match(rb"\s*\[", data) else _line_rows(data, path)
-    return _concatenate(((_text_of_row(row, where, field), row) for where, row in rows), path, index)
+    return _array_rows(data, path, field) if re.match(rb"\s*\[", data) else _line_rows(data, path)
 
 
 def _array_rows(data: bytes, path: Path, field: str) -> Iterator[tuple[str, Any]]:
@@ -275,3 +284,16 @@ def _non_string_error(where: str, field: str, kind: str) -> InputError:
     return InputError(
         f"{where}: got {kind} in the field {field!r}; expected a string: select another field with {_KEY}"
     )
+
+
+def list_columns(path: Path) -> list[str]:
+    """Return the column names of a Parquet file or an Arrow stream, or none if it cannot be read."""
+    import pyarrow
+    import pyarrow.parquet
+
+    try:
+        with path.open("rb") as file:
+            streamed = path.suffix.lower() == ".arrow"
+            return list((pyarrow.ipc.open_stream(file).schema if streamed else pyarrow.parquet.read_schema(file)).names)
+    except (OSError, UnicodeError, pyarrow.ArrowException):
+        return []

@@ -6,9 +6,11 @@ import inspect
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from simdist.errors import InputError
+from simdist.workloads.data.padding import IGNORED_LABEL
 from simdist.workloads.rng import seed_global_rngs
 
 #: Maximum number of tokens in the passes that inspect a model.
@@ -60,6 +62,12 @@ class TextObjective:
         if self._shifts and self._takes_shift_labels:
             labels["shift_labels"] = targets
         return {"input_ids": tokens, **labels, **self._options}
+
+    def to_masked_arguments(self, batch: tuple[Tensor, ...]) -> dict[str, Any]:
+        """Like :meth:`to_arguments`, for records: some targets are ignored, including a causal model's last one."""
+        tokens, targets, *mask = (x.contiguous() for x in batch)
+        labels = F.pad(targets[:, :-1], (1, 0), value=IGNORED_LABEL) if self._shifts else targets
+        return {"input_ids": tokens, "labels": labels, **({"attention_mask": mask[0]} if mask else {}), **self._options}
 
     def _probe(self, model: Any, name: str, length: int) -> None:
         """Find out whether the model shifts its labels, and check that it cannot see future tokens."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from operator import itemgetter
@@ -32,6 +32,8 @@ from simdist.workloads.data.corpus import (
     load_corpus,
     tokenize_corpus,
 )
+from simdist.workloads.data.record_batches import RecordBatches
+from simdist.workloads.data.records import load_records
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.gpu_kernels.review import review_model
@@ -76,15 +78,16 @@ class Transformers(Workload):
         revision: Branch, tag or commit of a model on huggingface.co. A branch can change between runs.
         tokenizer: ``bytes``, or the model whose tokenizer to use. If null, the tokenizer of ``model``, or bytes (a
             vocabulary of 256) if ``model`` is an architecture.
-        context: Sequence length in tokens.
+        context: Sequence length in tokens; for chat or tokenized records, the maximum.
         batch: Number of sequences per worker and step.
         corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
-            ``file:PATH`` (a text or token file, a folder or a glob pattern).
+            ``file:PATH`` (a file of text, tokens or chat records, a folder or a glob pattern).
         format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
             (docs/data.md).
         parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
             or ``joined`` (never) (docs/data.md).
-        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets. Rows without it
+            may have ``messages``, ``prompt`` with ``completion``, or ``input_ids`` (docs/data.md).
         units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
         roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
             inferred ones (``simdist check`` shows them).
@@ -167,9 +170,7 @@ class Transformers(Workload):
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
             module, text, save_tokenizer = hugging_face.create_meta_model(self.model, config), None, None
         else:
-            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
-            save_tokenizer = partial(self._save_tokenizer, corpus.unit != "bytes")
-            text = WindowSampler(self._tokenize(corpus, config), self.context, self.batch, seed, device)
+            text, save_tokenizer = self._load_data(config, seed, device)
             with seed_global_rngs(f"{seed}/model"):
                 module = (
                     hugging_face.load_pretrained(self.model, self.revision, config)
@@ -184,20 +185,50 @@ class Transformers(Workload):
             module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
         module = _cast_model(module, dtype, device)
         shapes, notes = review_model(module, config, self.context)
-        data = _TokenPairs(self, text, objective, (*model_notes, *notes))
+        data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
+        data.notes += (*model_notes, *notes)
         task = ModuleTask(
             self,
             module,
             data,
             None,
             seed,
-            to_arguments=objective.to_arguments,
+            to_arguments=objective.to_masked_arguments if data is text else objective.to_arguments,
             save_tokenizer=save_tokenizer,
             shapes=shapes,
             find_target=itemgetter(1),
         )
         task.saves_adapter_only = self.lora is not None and self.pretrained and not task.buffers()
         return task
+
+    def _load_data(
+        self, config: Any, seed: int, device: torch.device
+    ) -> tuple[WindowSampler | RecordBatches, Callable[[Path], None]]:
+        """Return the source of batches, and the function that saves its tokenizer."""
+        try:
+            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
+        except InputError:  # text takes precedence in rows that have both
+            if (records := load_records(self.corpus, self.format, self.parts, self.field)) is None:
+                raise
+        else:
+            text = WindowSampler(self._tokenize(corpus, config), self.context, self.batch, seed, device)
+            return text, partial(self._save_tokenizer, corpus.unit != "bytes")
+        if self.joins:
+            raise InputError("workload.joins: got true with records, whose numbers of labels differ; expected false")
+        open_tokenizer = partial(hugging_face.open_tokenizer, self._tokenizer_name, self._tokenizer_revision)
+        batches = RecordBatches(
+            records,
+            hugging_face.create_byte_tokenizer if self._tokenizer_name == BYTES else open_tokenizer,
+            context=self.context,
+            batch=self.batch,
+            validation_batches=self.validation_batches,
+            vocabulary=config.get_text_config(decoder=True).vocab_size,
+            has_encoder=config.is_encoder_decoder,
+            seed=seed,
+            device=device,
+        )
+        tokenizer = batches.tokenizer
+        return batches, partial(self._save_tokenizer, True) if tokenizer is None else tokenizer.save_pretrained
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:
         if self.stored_config is not None:
@@ -305,12 +336,10 @@ def next_token(output: Any, targets: Tensor) -> Tensor:
 class _TokenPairs:
     """Batches of (input tokens, target tokens), each int64 [batch, length]; meta tensors if ``text`` is None."""
 
-    def __init__(
-        self, settings: Transformers, text: WindowSampler | None, objective: TextObjective, notes: tuple[str, ...]
-    ) -> None:
+    def __init__(self, settings: Transformers, text: WindowSampler | None, objective: TextObjective) -> None:
         self._text, self._shape, self._pair = text, (settings.batch, settings.context + 1), objective.to_pair
         self.examples = None if text is None else text.examples
-        self.notes = notes if text is None else (*text.notes, *notes)
+        self.notes: tuple[str, ...] = () if text is None else text.notes
         held_out = [] if text is None else text.validation(settings.validation_batches)
         self.validation: Sequence[Any] = [self._pair(tokens) for (tokens,) in held_out]
 

@@ -13,6 +13,7 @@ from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads.callables import CallablePath, call_user_function, import_and_seed, resolve_callable
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
+from simdist.workloads.data.padding import TokenCollator
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.lora import LoRASetting
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
@@ -43,7 +44,8 @@ class ModuleWorkload(Workload):
             must return the loss: as a scalar, as the only scalar in a tuple, or as ``.loss``.
         dataset: Function that returns a map-style or iterable dataset of (input, ..., target) tuples or dicts.
         batch: Number of examples per worker and step.
-        collate: Function that turns a list of examples into a batch. If null, ``torch.utils.data.default_collate``.
+        collate: Function that turns a list of examples into a batch. If null, ``torch.utils.data.default_collate``,
+            after padding examples that have ``input_ids``. Batches may differ in shape.
         target: Key of the target in dict batches; the other entries are passed to the module as keyword arguments. If
             null, whichever of labels, label, targets, target and y is present.
         examples: Number of examples to read from an iterable dataset. If null, all of them.
@@ -121,6 +123,7 @@ class ModuleWorkload(Workload):
             dtype=dtype,
             device=device,
             validation_batches=self.validation_batches,
+            token_collate=TokenCollator(module),
         )
         # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
         with import_and_seed(self.dataset, "dataset", "dataset"):

@@ -18,7 +18,7 @@ from simdist.workloads.data.corpus_folders import LoadedFile, read_listing
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, has_rows, read_corpus_text, suggest_remedy
 from simdist.workloads.data.file_lists import FileEntry, SkippedFiles, list_files
 from simdist.workloads.data.raw_tokens import RAW_FORMATS, read_raw_tokens
-from simdist.workloads.data.split_detection import detect_splits, split_of
+from simdist.workloads.data.split_detection import DetectedSplits, detect_splits, split_of
 from simdist.workloads.data.text_files import NotTextError
 from simdist.workloads.data.token_files import Tokens, concatenate_tokens, is_token_file, read_tokens
 
@@ -156,11 +156,9 @@ def _note_unused_validation(member: FileEntry, spec: str) -> tuple[str, ...]:
     return (f"corpus {spec!r}: {sibling} in the same folder is not read: specify the folder to validate on it",)
 
 
-def _concatenate_splits(
-    found: list[LoadedFile], unit: str, spec: str, parts: SplitMode, left_out: SkippedFiles
-) -> CorpusData:
-    read = {entry.member.name: entry for entry in found}
-    named = None if parts == "joined" else detect_splits(list(read))
+def select_splits(files: list[str], spec: str, parts: SplitMode, left_out: SkippedFiles) -> DetectedSplits | None:
+    """Return the splits that the file names define under ``parts``, if any, and add unused files to ``left_out``."""
+    named = None if parts == "joined" else detect_splits(files)
     if named is None and parts == "named":
         raise InputError(
             f"got workload.parts: named with corpus {spec!r}, whose file names do not define training and held-out "
@@ -177,6 +175,14 @@ def _concatenate_splits(
         for reason, names in (("test split", named.test), ("not in any split", named.auxiliary + named.unclear)):
             for name in names:
                 left_out.add(reason, name)
+    return named
+
+
+def _concatenate_splits(
+    found: list[LoadedFile], unit: str, spec: str, parts: SplitMode, left_out: SkippedFiles
+) -> CorpusData:
+    named = select_splits([entry.member.name for entry in found], spec, parts, left_out)
+    if named is not None:
         selected = {*named.training, *named.validation}
         found = [entry for entry in found if entry.member.name in selected]
     dtypes = {entry.data.dtype.name: entry.member.name for entry in found}

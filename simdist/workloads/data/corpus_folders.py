@@ -74,7 +74,7 @@ def read_listing(
                 possible_data.add(error.reason, member.name)
         except OSError as error:
             listing.skipped.add(f"unreadable: {error.strerror}", member.name)
-    _check_saved_once(rows, spec)
+    check_saved_once([entry.member.name for entry in rows], spec)
     if rows and format == "auto":
         texts = _skip_metadata(texts, rows, spec, listing.skipped)
     texts += rows
@@ -83,7 +83,7 @@ def read_listing(
     return sorted(texts, key=lambda entry: shuffle_key(entry.member)), tokens
 
 
-def _check_saved_once(rows: list[LoadedFile], spec: str) -> None:
+def check_saved_once(names: list[str], spec: str) -> None:
     """Reject a mix of old and new dataset shards, which Hugging Face's ``save_to_disk`` leaves when it overwrites.
 
     Raises:
@@ -91,12 +91,12 @@ def _check_saved_once(rows: list[LoadedFile], spec: str) -> None:
             leak into the validation split.
     """
     saved: dict[str, tuple[str, str]] = {}
-    for entry in rows:
-        if shard := _SHARD.match(entry.member.name):
-            count, other = saved.setdefault(shard[1], (shard[2], entry.member.name))
+    for name in names:
+        if shard := _SHARD.match(name):
+            count, other = saved.setdefault(shard[1], (shard[2], name))
             if count != shard[2]:
                 raise InputError(
-                    f"got corpus {spec!r} with {other} and {entry.member.name}, which come from different saves; "
+                    f"got corpus {spec!r} with {other} and {name}, which come from different saves; "
                     "expected one set of shards: delete the older set"
                 )
 

@@ -6,7 +6,7 @@
 ``auto``           plain text, text in tabular files (Parquet, Arrow, JSON), or token files with a header (``.npy``,
                    llm.c shards)
 ``text``           plain text only, unparsed
-``rows``           text in tabular files only
+``rows``           text in tabular files only, including CSV and TSV files that are named directly or by a glob
 ``tokens``         token files with a header only
 ``bytes``          every file, as raw bytes
 ``uint16``, ...    raw little-endian ``uint16``, ``uint32``, ``int32`` or ``int64``; in a folder, only ``*.bin``
@@ -29,10 +29,12 @@ from simdist.files.record_readers import (
     RowIndex,
     extract_columnar_text,
     extract_json_text,
+    extract_text,
     is_columnar_file,
     is_json_lines_name,
     starts_with_json_rows,
 )
+from simdist.files.table_reader import DELIMITERS, iter_table_rows
 from simdist.workloads.data.raw_tokens import RAW_FORMATS
 from simdist.workloads.data.text_files import (
     COMPRESSIONS,
@@ -94,6 +96,8 @@ def read_corpus_text(path: Path, format: str, field: str, rows: bool, index: Row
     """Return the text of a plain or tabular file as bytes, and add its rows to ``index``."""
     if rows and format not in COMPRESSIONS and is_columnar_file(path):
         return np.frombuffer(extract_columnar_text(path, field, index), np.uint8)
+    if rows and path.suffix.lower() in DELIMITERS:
+        return np.frombuffer(extract_text(iter_table_rows(path), path, field, index), np.uint8)
     data = read_text_bytes(path, "text" if format in ("auto", "rows") else format)
     return np.frombuffer(extract_json_text(data.tobytes(), path, field, index), np.uint8) if rows else data
 

@@ -19,6 +19,7 @@ from torch.utils.data import TensorDataset, default_collate
 
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.workloads.data.dataset_items import as_sequence, to_plain_containers
+from simdist.workloads.data.padding import is_tokenized
 from simdist.workloads.data.split import hash_tensors, split_indices
 from simdist.workloads.rng import sample_indices, seed_global_rngs
 from simdist.workloads.user_rng_check import UserGenerators
@@ -42,6 +43,7 @@ class DatasetBatches:
         take: Number of examples to read from an iterable dataset. None reads all, up to one million.
         collate: Function that turns a list of examples into a batch.
         dtype: The dtype to which floating-point tensors are cast.
+        token_collate: Replaces ``default_collate`` if the examples have ``input_ids``.
 
     Attributes:
         examples: Number of training examples.
@@ -64,6 +66,7 @@ class DatasetBatches:
         device: torch.device,
         validation_fraction: float,
         validation_batches: int,
+        token_collate: Collate | None = None,
     ) -> None:
         self._path, self._seed, self._batch, self._collate, self._ready = (
             path,
@@ -78,6 +81,9 @@ class DatasetBatches:
         self._error: type[SimdistError] = InputError
         self._tensors = dataset.tensors if type(dataset) is TensorDataset and collate is default_collate else None
         self._items = as_sequence(dataset, path, take)
+        with seed_global_rngs("dataset/kind"):
+            if token_collate is not None and collate is default_collate and is_tokenized(self._item(0)):
+                self._collate = token_collate
         self._training, validation = split_indices(len(self._items), validation_fraction, validation_batches)
         self.examples = len(self._training)
         #: Whether loading an example has been seen to draw random numbers.
