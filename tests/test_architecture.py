@@ -118,6 +118,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
     "peft": ("simdist/workloads/lora.py",),
     "datasets": ("simdist/files/table_reader.py",),
+    "PIL": ("simdist/workloads/data/image_folder.py",),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
     "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),

@@ -17,6 +17,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.random import normal
 from simdist.settings import AbsolutePath, NonNegativeInt, PositiveInt
 from simdist.workloads.data.idx import IMAGE_SIZE, read_images
+from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, list_classes
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
@@ -37,8 +38,8 @@ class Digits(Workload):
     square layers between them is a hidden ``matrix`` and forms its own FSDP unit.
 
     Attributes:
-        images: Folder with MNIST-format files, such as ``/usr/share/datasets/fashion-mnist``. If null, scikit-learn's
-            digits are used.
+        images: Folder with MNIST-format files, such as ``/usr/share/datasets/fashion-mnist``, or with one subfolder of
+            images per class, which become 28 x 28 gray pixels. If null, scikit-learn's digits are used.
         hidden: Width of the hidden layers.
         depth: Number of square layers between the input and output layers.
         batch: Number of images per worker and step.
@@ -72,11 +73,11 @@ class Digits(Workload):
         return Size(2 * depth + 4, parameters, self.batch * ((depth + 1) * h + self.pixels))
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DigitsTask:
-        images, labels = _load() if self.images is None else read_images(Path(self.images))
+        images, labels, classes = (*_load(), CLASSES) if self.images is None else _read_folder(Path(self.images))
         examples = TensorBatches(
             (images, labels), VALIDATION_FRACTION, self.validation_batches, self.batch, seed, dtype, device
         )
-        return DigitsTask(self, examples, seed, dtype, device)
+        return DigitsTask(self, examples, seed, dtype, device, classes)
 
 
 class DigitsTask(Task):
@@ -86,10 +87,16 @@ class DigitsTask(Task):
     metrics = ("loss", "accuracy")
 
     def __init__(
-        self, settings: Digits, examples: TensorBatches, seed: int, dtype: torch.dtype, device: torch.device
+        self,
+        settings: Digits,
+        examples: TensorBatches,
+        seed: int,
+        dtype: torch.dtype,
+        device: torch.device,
+        classes: int = CLASSES,
     ) -> None:
         self.settings = settings
-        self.units, self.stretches = _units(settings)
+        self.units, self.stretches = _units(settings, classes)
         self.data_hash = examples.sha256
         self.unit = "images"
         self.samples_per_step = settings.batch
@@ -154,21 +161,30 @@ def _load() -> tuple[Tensor, Tensor]:
     return torch.from_numpy(data.data / 16.0), torch.from_numpy(data.target).long()
 
 
-def _units(settings: Digits) -> tuple[tuple[Unit, ...], tuple[ForwardSegment, ...]]:
+def _read_folder(folder: Path) -> tuple[Tensor, Tensor, int]:
+    """Return the images [count, pixels], their labels and the number of classes."""
+    training, _ = find_image_splits(folder)
+    if any(folder.glob("*-ubyte*")) or not list_classes(training):
+        return *read_images(folder), CLASSES
+    data = ImageFolder(training, IMAGE_SIZE, mode="L")
+    return torch.stack([data[i][0].flatten() for i in range(len(data))]), torch.tensor(data.targets), len(data.classes)
+
+
+def _units(settings: Digits, classes: int) -> tuple[tuple[Unit, ...], tuple[ForwardSegment, ...]]:
     h, b = settings.hidden, settings.batch
 
     def flops(rows: int, columns: int, *, to_input: bool) -> tuple[float, float]:
         x = torch.zeros(b, columns, requires_grad=to_input)
         return count_flops(lambda params, x: F.linear(x, params["weight"]), {"weight": (rows, columns)}, x)
 
-    first, last = flops(h, settings.pixels, to_input=False), flops(CLASSES, h, to_input=True)
+    first, last = flops(h, settings.pixels, to_input=False), flops(classes, h, to_input=True)
     root = Unit(
         "root",
         (
             ParamSpec("input.weight", (h, settings.pixels), "embedding"),
             ParamSpec("input.bias", (h,), "vector"),
-            ParamSpec("head.weight", (CLASSES, h), "head"),
-            ParamSpec("head.bias", (CLASSES,), "vector"),
+            ParamSpec("head.weight", (classes, h), "head"),
+            ParamSpec("head.bias", (classes,), "vector"),
         ),
         first[0] + last[0],
         first[1] + last[1],

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import os
 from functools import partial
-from typing import Annotated, ClassVar
+from pathlib import Path
+from typing import Annotated, Any, ClassVar
 
 import torch
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 from torch.utils.data import default_collate
 
-from simdist.settings import PositiveFloat, PositiveInt
-from simdist.workloads.callables import CallablePath, call_user_function, import_and_seed, resolve_callable
+from simdist.settings import Coerced, PositiveFloat, PositiveInt, resolve_absolute_path
+from simdist.workloads.callables import (
+    CallablePath,
+    call_user_function,
+    import_and_seed,
+    import_path_of,
+    resolve_callable,
+)
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
+from simdist.workloads.data.image_folder import ImageFolder, find_image_splits
 from simdist.workloads.data.padding import TokenCollator
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.lora import LoRASetting
@@ -26,6 +35,23 @@ from simdist.workloads.workload import Workload, workloads
 
 #: Default fraction of the dataset that is held out for validation.
 DEFAULT_VALIDATION_FRACTION = 0.1
+_FOLDER_PREFIX = "file:"
+
+
+def _is_folder(source: str | None) -> bool:
+    return source is not None and source.startswith(_FOLDER_PREFIX)
+
+
+def _normalize_source(value: Any) -> str:
+    """Return an image folder as ``file:`` with its absolute path, and a function as its import path."""
+    if isinstance(value, Path) or (isinstance(value, str) and (_is_folder(value) or ":" not in value)):
+        path = resolve_absolute_path(str(value).removeprefix(_FOLDER_PREFIX))
+        if _is_folder(str(value)) or (value and os.path.isdir(path)):
+            return f"{_FOLDER_PREFIX}{path}"
+    return import_path_of(value)
+
+
+DatasetSource = Annotated[Coerced[str], BeforeValidator(_normalize_source)]
 
 
 @workloads.register("module")
@@ -42,7 +68,8 @@ class ModuleWorkload(Workload):
             run's dtype.
         loss: Function of (output, target) that returns the batch loss. If null, the module receives the whole batch and
             must return the loss: as a scalar, as the only scalar in a tuple, or as ``.loss``.
-        dataset: Function that returns a map-style or iterable dataset of (input, ..., target) tuples or dicts.
+        dataset: Function that returns a map-style or iterable dataset of (input, ..., target) tuples or dicts, or
+            ``file:FOLDER`` with one subfolder of images per class.
         batch: Number of examples per worker and step.
         collate: Function that turns a list of examples into a batch. If null, ``torch.utils.data.default_collate``,
             after padding examples that have ``input_ids``. Batches may differ in shape.
@@ -73,6 +100,7 @@ class ModuleWorkload(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        image_size: Side in pixels to which the images of a folder are scaled and cropped. If null, their own size.
         lora: Low-rank adapters to train in place of the weights: a rank, or ``{rank, alpha, target_modules, ...}``.
         metrics: Function of (outputs, targets) of all validation examples that returns a number or a dict of numbers,
             recorded as ``val_NAME``. A classifier records ``val_accuracy`` without it.
@@ -83,7 +111,7 @@ class ModuleWorkload(Workload):
     name: str = "module"
     model: CallablePath
     loss: CallablePath | None
-    dataset: CallablePath
+    dataset: DatasetSource
     batch: PositiveInt = 32
     collate: CallablePath | None = None
     target: str | None = None
@@ -97,8 +125,9 @@ class ModuleWorkload(Workload):
     validation_fraction: Annotated[PositiveFloat, Field(lt=1)] = DEFAULT_VALIDATION_FRACTION
     validation_batches: PositiveInt = 16
     repeat: bool = False
-    validation: CallablePath | None = None
+    validation: DatasetSource | None = None
     partition: PartitionSetting = None
+    image_size: PositiveInt | None = None
     lora: LoRASetting = None
     metrics: CallablePath | None = None
 
@@ -110,6 +139,30 @@ class ModuleWorkload(Workload):
                 "expected only one of them, because validation_fraction applies only without a validation dataset"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_image_size(self) -> ModuleWorkload:
+        if self.image_size is not None and not (_is_folder(self.dataset) or _is_folder(self.validation)):
+            raise ValueError(f"got image_size {self.image_size}; expected null, or dataset: file:FOLDER")
+        return self
+
+    def _locate_splits(self) -> tuple[str, str | None]:
+        """Return the sources of the training and validation data, which may be subfolders of an image folder."""
+        if not _is_folder(self.dataset):
+            return self.dataset, self.validation
+        training, held_out = find_image_splits(Path(self.dataset.removeprefix(_FOLDER_PREFIX)))
+        uses_folder = held_out is not None and self.validation_fraction == DEFAULT_VALIDATION_FRACTION
+        return f"{_FOLDER_PREFIX}{training}", self.validation or (
+            f"{_FOLDER_PREFIX}{held_out}" if uses_folder else None
+        )
+
+    def _load_dataset(self, source: str, key: str, classes: list[str] | None = None) -> Any:
+        if _is_folder(source):
+            return ImageFolder(Path(source.removeprefix(_FOLDER_PREFIX)), self.image_size, classes)
+        # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
+        with import_and_seed(source, key, "dataset"):
+            dataset = call_user_function(source, key)
+            return dataset if key == "dataset" else limit_iterable(dataset, self.validation_batches * VALIDATION_BATCH)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         with import_and_seed(self.model, "model", f"{seed}/model"):
@@ -125,18 +178,14 @@ class ModuleWorkload(Workload):
             validation_batches=self.validation_batches,
             token_collate=TokenCollator(module),
         )
-        # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
-        with import_and_seed(self.dataset, "dataset", "dataset"):
-            dataset = call_user_function(self.dataset, "dataset")
-        fraction = self.validation_fraction if self.validation is None else 0.0
-        training = data(dataset, self.dataset, take=self.examples, validation_fraction=fraction)
+        source, held_out = self._locate_splits()
+        dataset = self._load_dataset(source, "dataset")
+        fraction = self.validation_fraction if held_out is None else 0.0
+        training = data(dataset, source, take=self.examples, validation_fraction=fraction)
         validation_data = None
-        if self.validation is not None:
-            with import_and_seed(self.validation, "validation", "dataset"):
-                dataset = limit_iterable(
-                    call_user_function(self.validation, "validation"), self.validation_batches * VALIDATION_BATCH
-                )
-            validation_data = data(dataset, self.validation, take=None, validation_fraction=1.0)
+        if held_out is not None:
+            dataset = self._load_dataset(held_out, "validation", getattr(dataset, "classes", None))
+            validation_data = data(dataset, held_out, take=None, validation_fraction=1.0)
         select = drop_metadata(module, self.partition, self.target)
         module = move_and_cast(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
         return ModuleTask(self, module, training, validation_data, seed, to_arguments=select)
