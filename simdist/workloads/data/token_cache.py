@@ -1,0 +1,65 @@
+"""A disk cache of tokenized text, which the processes of a run and later runs share."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+Tokenize = Callable[[str], npt.NDArray[np.int32]]
+
+#: Shorter texts are tokenized in about the time that identifying the tokenizer takes.
+MIN_CHARS = 1 << 18
+#: Beyond this size, the least recently used files are deleted.
+MAX_BYTES = 4 << 30
+
+
+def cache_tokens(tokenize: Tokenize, tokenizer: Any, version: str) -> Tokenize:
+    """Return ``tokenize`` with a cache in ``simdist/tokens`` under ``$XDG_CACHE_HOME``, by default ``~/.cache``.
+
+    Args:
+        tokenizer: The tokenizer of transformers that ``tokenize`` calls. One written in Python has no definition to
+            hash, and is not cached.
+        version: Whatever else determines the tokens.
+    """
+
+    def load_or_tokenize(text: str) -> npt.NDArray[np.int32]:
+        if len(text) < MIN_CHARS or not hasattr(tokenizer, "backend_tokenizer"):
+            return tokenize(text)
+        definition = version, type(tokenizer), tokenizer.split_special_tokens, tokenizer.backend_tokenizer.to_str()
+        digest = hashlib.sha256(repr(definition).encode())
+        digest.update(text.encode())
+        root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+        path = Path(root, "simdist", "tokens", f"{digest.hexdigest()}.npy")
+        with suppress(OSError, ValueError, EOFError):
+            tokens: npt.NDArray[np.int32] = np.asarray(np.load(path, mmap_mode="c"))
+            path.touch()
+            return tokens
+        tokens = tokenize(text)
+        with suppress(OSError):  # a full or read-only disk only costs time
+            _store(path, tokens)
+        return tokens
+
+    return load_or_tokenize
+
+
+def _store(path: Path, tokens: npt.NDArray[np.int32]) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    total = tokens.nbytes
+    for other in sorted(path.parent.glob("*.npy"), key=lambda file: -file.stat().st_mtime):
+        total += other.stat().st_size
+        if total > MAX_BYTES:
+            other.unlink()
+    draft = path.with_stem(uuid.uuid4().hex)
+    try:
+        np.save(draft, tokens)
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
