@@ -336,6 +336,8 @@ def next_token(output: Any, targets: Tensor) -> Tensor:
 class _TokenPairs:
     """Batches of (input tokens, target tokens), each int64 [batch, length]; meta tensors if ``text`` is None."""
 
+    may_vary = False
+
     def __init__(self, settings: Transformers, text: WindowSampler | None, objective: TextObjective) -> None:
         self._text, self._shape, self._pair = text, (settings.batch, settings.context + 1), objective.to_pair
         self.examples = None if text is None else text.examples

@@ -170,16 +170,9 @@ def test_an_example_that_differs_is_named_before_the_run() -> None:
         data(user.RaggedLater()).sha256()
 
 
-def test_batches_of_several_sizes_are_refused_when_they_come() -> None:
-    """Every worker sends and computes as much, in every step."""
-
-    def many() -> None:
-        found = data(user.Ragged(), collate=user.to_longest, batch=1)
-        for step in range(40):
-            found.batch(0, step)
-
-    with pytest.raises((InputError, RunError), match=r"step \d+.*equal shapes"):
-        many()
+def test_collated_batches_may_differ_in_shape() -> None:
+    found = data(user.Ragged(), collate=user.to_longest, batch=1)
+    assert len({found.batch(0, step)[0].shape for step in range(40)}) > 1
 
 
 def test_a_dataset_that_fails_is_named_with_the_example() -> None:

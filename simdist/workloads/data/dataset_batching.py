@@ -48,6 +48,7 @@ class DatasetBatches:
     Attributes:
         examples: Number of training examples.
         notes: Messages for the user.
+        may_vary: Whether batches can differ in shape.
 
     Raises:
         InputError: If the object is not a dataset, is too small, or returns nondeterministic examples.
@@ -94,8 +95,8 @@ class DatasetBatches:
         self._last_checked_step = 0
         if self._tensors is None:
             self._check_deterministic()
-        self._form: tuple[Any, ...] | None = None
-        self._form = _form(self.batch(0, 1))
+        self.may_vary = self._collate is not default_collate
+        self.batch(0, 1)  # fail now if the examples do not collate
         self.validation = [
             self._batch_of(index.tolist(), [f"validation/{number}/{i}" for i in range(len(index))])
             for number, index in enumerate(validation)
@@ -116,8 +117,7 @@ class DatasetBatches:
         """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, sampled with replacement.
 
         Raises:
-            RunError: If the shapes differ from those of the first batch, or the dataset raises, uses its own random
-                generator or returns changed examples.
+            RunError: If the dataset raises, uses its own random generator or returns changed examples.
         """
         drawn = sample_indices(self._seed, "batch", step, slot * self._batch, self._batch, self.examples)
         return self._load_training_batch(drawn.numpy(), slot, step)
@@ -141,16 +141,7 @@ class DatasetBatches:
         self._recheck_example(step)
         first, index = slot * self._batch, self._training.numpy()[drawn]
         keys = [f"{self._seed}/example/{step}/{first + i}" for i in range(len(index))]
-        batch = self._batch_of(index.tolist(), keys)
-        # Private training loads examples one by one.
-        if len(index) == self._batch and self._form is not None and (form := _form(batch)) != self._form:
-            raise self._error(
-                f"dataset {self._path!r} returned a batch of {_describe_form(form)} for slot {slot} of step {step}, "
-                f"but the first batch had {_describe_form(self._form)}; expected batches of equal shapes, because all "
-                "workers are assumed to send and compute the same amount: pad or truncate examples to one size in "
-                "the dataset or in workload.collate"
-            )
-        return batch
+        return self._batch_of(index.tolist(), keys)
 
     def sha256(self) -> str:
         """Return the SHA-256 of all examples, loaded with a fixed random seed.

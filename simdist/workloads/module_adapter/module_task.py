@@ -22,7 +22,7 @@ from simdist.workloads.lora import save_adapter
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
-from simdist.workloads.module_adapter.fsdp_units import measure_units
+from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
@@ -39,6 +39,7 @@ from simdist.workloads.module_adapter.probe import (
 )
 from simdist.workloads.module_adapter.protocols import BatchSource, ModuleSettings
 from simdist.workloads.module_adapter.shape_copy import ShapeCopy
+from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.partition import Partition
@@ -118,13 +119,19 @@ class ModuleTask(Task):
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
-        losses = [partial(loss, slot) for slot in range(trial.batches)]
-        copy_losses = [partial(loss_of_copy, slot) for slot in range(trial.batches)]
         names = unit_names(module, settings.units)
-        measure = partial(measure_units, module, losses, self._layout.module_params, specs, names)
-        # Seed the RNGs for any random numbers that the backward pass draws.
-        with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
-            measured = measure() if shapes is None else shapes.measure_units(copy_losses, specs, names, measure)
+
+        def measure(batches: Sequence[Any]) -> MeasuredUnits:
+            losses = [partial(loss, slot, batch) for slot, batch in enumerate(batches)]
+            copy_losses = [partial(loss_of_copy, slot, batch) for slot, batch in enumerate(batches)]
+            on_module = partial(measure_units, module, losses, self._layout.module_params, specs, names)
+            # Seed the RNGs for any random numbers that the backward pass draws.
+            with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device), torch.enable_grad():
+                return on_module() if shapes is None else shapes.measure_units(copy_losses, specs, names, on_module)
+
+        costs = ShapeCosts(data, measure, trial.batches, on_shapes=shapes is not None, joins=self.joins)
+        self.scale_costs = costs.scale if data.may_vary and self._device.type != "meta" else None
+        measured = costs.reference
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
         self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)

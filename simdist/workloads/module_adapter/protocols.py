@@ -50,12 +50,15 @@ class BatchSource(Protocol):
         examples: Number of training examples.
         validation: Fixed validation batches.
         notes: Messages for the user.
+        may_vary: Whether batches can differ in shape.
     """
 
     @property
     def examples(self) -> int | None: ...
     @property
     def validation(self) -> Sequence[Any]: ...
+    @property
+    def may_vary(self) -> bool: ...
     @property
     def notes(self) -> tuple[str, ...]: ...
 

@@ -100,5 +100,5 @@ class ShapeCosts:
     def _reject_joins(self) -> None:
         if self._joins:
             raise InputError(
-                "workload.joins: got true with batches of different shapes, which cannot be concatenated; expected false"
+                "workload.joins: got true with batches of unequal shapes, which cannot be concatenated; expected false"
             )
