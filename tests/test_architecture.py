@@ -365,7 +365,7 @@ def test_libraries_are_declared() -> None:
     text = (ROOT / "pyproject.toml").read_text("utf-8")
     project = text[: text.index("dev = [")]
     declared = {name.lower() for name in re.findall(r'^ *(?:\w+ = \[)?"([A-Za-z0-9_-]+)>=', project, re.MULTILINE)}
-    distribution = {"yaml": "pyyaml", "sklearn": "scikit-learn", "pydantic_core": "pydantic"}
+    distribution = {"yaml": "pyyaml", "sklearn": "scikit-learn", "pydantic_core": "pydantic", "PIL": "pillow"}
     known = {"simdist", "analysis", "scenarios", *sys.stdlib_module_names}
     roots = {found.module.split(".")[0]: file for file in FILES + SCRIPTS for found in imports_of(file)}
     missing = {

@@ -14,7 +14,7 @@ from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.replica_statistics import average_buffers
-from simdist.parallelism.validation import average_reports, report_scores, score_batches
+from simdist.parallelism.validation import average_reports, report_scores, score_batches, total_scores
 from simdist.parallelism.weight_averaging import blend_averages, recompute_norm_statistics, simulate_averaging
 from simdist.parallelism.worker_state import WorkerState
 from simdist.program import Worker, together
@@ -63,7 +63,7 @@ class ReplicaEvaluation:
         buffers |= await recompute_norm_statistics(self.job, worker, params, buffers)
         if task.metrics:
             scores = await world.sum(score_batches(worker.ops, task, params, buffers))
-            return report_scores(task, [row.sum(-1) for row in scores.unbind(-2)])
+            return report_scores(task, total_scores(task, scores))
         ops = worker.ops.with_stacked_loss(self.job.stacked_loss)
         losses: Tensor = await world.sum(ops.evaluate(task.judge, params, buffers, task.validation))
         return {"val_loss": losses.mean(-1)}
@@ -78,7 +78,7 @@ class ReplicaEvaluation:
         share = slice(stage.index, None, mesh.stages.size)
         if task.metrics:
             scores = await mesh.workers.sum(score_batches(worker.ops, task, params, buffers, share))
-            return report_scores(task, (await mesh.stages.sum(torch.stack([row.sum() for row in scores]))).unbind())
+            return report_scores(task, await mesh.stages.sum(total_scores(task, scores)))
         batches = list(task.validation)[share]
         losses = await mesh.workers.sum(worker.ops.evaluate(task.judge, params, buffers, batches))
         total: Tensor = await mesh.stages.sum(losses.sum())

@@ -24,10 +24,12 @@ def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, 
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
     if not job.told:
         return loss, {}
-    total, end = torch.stack(list(means)).sum(0), 1 + len(job.told)
-    reached = dict(zip(job.told, (total[..., 1:end] > 0).unbind(-1), strict=True))
+    end = 1 + len(job.told)
+    usage = torch.stack([x[..., 1:end] for x in means]).sum(0)
+    reached = dict(zip(job.told, (usage > 0).unbind(-1), strict=True))
     # The count is absent in plans, and in the messages of older checkpoints.
-    if total.is_meta or not total[..., end:].any():
+    unlabeled = torch.cat([x[..., end:] for x in means], -1).sum(-1)
+    if unlabeled.is_meta or not unlabeled.any():
         return loss, reached
-    labeled = 1 - total[..., end] / job.accumulate
+    labeled = 1 - unlabeled / job.accumulate
     return (loss / labeled if labeled.min() > _MIN_SHARE else None), reached

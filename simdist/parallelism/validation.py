@@ -34,9 +34,18 @@ def score_batches(ops: WorkerOps, task: Task, params: Values, buffers: Values, s
     return torch.stack([ops.evaluate(reader, params, buffers, range(len(groups))) for reader in readers], -2)
 
 
-def report_scores(task: Task, totals: Sequence[Tensor]) -> Report:
-    """Return the columns ``val_<metric>``, given each row of :func:`score_batches` summed over workers and groups."""
-    return {f"val_{name}": totals[2 * i] / totals[2 * i + 1] for i, name in enumerate(task.metrics)}
+def total_scores(task: Task, scores: Tensor) -> Tensor:
+    """Sum the workers' combined :func:`score_batches` over the groups, to [..., 2 * metrics]."""
+    if scores.ndim == 1:  # a checkpoint from before metrics replays only the losses
+        return scores.new_tensor([float(scores.sum()), len(scores), *[0, 0] * (len(task.metrics) - 1)])
+    return torch.stack([row.sum(-1) for row in scores.unbind(-2)], -1)
+
+
+def report_scores(task: Task, totals: Tensor) -> Report:
+    """Return the columns ``val_<metric>`` for the :func:`total_scores` of all validation batches."""
+    if totals.ndim == 0:  # such a checkpoint's sum over pipeline stages
+        totals = total_scores(task, (totals / len(task.validation)).reshape(1))
+    return {f"val_{name}": totals[..., 2 * i] / totals[..., 2 * i + 1] for i, name in enumerate(task.metrics)}
 
 
 def average_reports(reports: Sequence[Report], suffix: str = "") -> Report:

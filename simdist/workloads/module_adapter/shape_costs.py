@@ -19,8 +19,8 @@ Shapes = tuple[tuple[int, ...], ...]
 #: Number of batches among which one is sought to represent a shape.
 _SEARCHED_BATCHES = 256
 _NOTE = (
-    "batches differ in shape, and so in compute time; in lockstep, each step is timed by its slowest replica, which is "
-    "an upper bound for local updates; plans use sample batches"
+    "batches differ in shape; in lockstep, each step is timed by its slowest replica, which overstates the compute of "
+    "local updates (engine.lockstep=false times each worker's own batches); plans use sample batches"
 )
 
 

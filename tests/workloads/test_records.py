@@ -1,0 +1,144 @@
+"""Fine-tuning records, LoRA adapters and the cache of tokens."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import simdist
+from simdist.errors import InputError
+from simdist.workloads import ModuleWorkload, Transformers
+from simdist.workloads.data import token_cache
+from simdist.workloads.data.record_batches import RecordBatches
+from simdist.workloads.data.records import load_records
+from simdist.workloads.hugging_face import create_byte_tokenizer
+from simdist.workloads.partition import Partition
+from tests.workloads import user_tuning as user
+
+pytestmark = pytest.mark.slow  # transformers takes seconds to import
+
+CPU = torch.device("cpu")
+TURNS = [{"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, "abab", strict=True)]
+TEMPLATE = "{% for m in messages %}<{{ m.role[0] }}>{{ m.content }};{% endfor %}{{ '<a>' if add_generation_prompt }}"
+PAIR = {"prompt": "NA", "completion": "007"}
+
+
+def write(path, rows):
+    path.write_text("\n".join(map(json.dumps, rows)))
+    return f"file:{path}"
+
+
+def read(spec, template=None, format="auto", context=64):
+    tokenizer = create_byte_tokenizer()
+    tokenizer.chat_template = template
+    sizes = {"context": context, "batch": 1, "validation_batches": 1, "vocabulary": 256}
+    records = load_records(spec, format, "auto", "text")
+    return RecordBatches(records, lambda: tokenizer, **sizes, has_encoder=False, seed=0, device=CPU)
+
+
+def decode(batch):
+    return tuple(bytes(x[x > 0].tolist()).decode() for x in batch)
+
+
+@pytest.mark.parametrize(
+    ("row", "template", "expected"),
+    [
+        ({"messages": TURNS}, TEMPLATE, ("<u>a;<a>b;<u>a;<a>b;", "b;b;")),
+        ({"messages": TURNS}, TEMPLATE + "{{ '$' if not add_generation_prompt }}", ("<u>a;<a>b;<u>a;<a>b;$", "b;b;$")),
+        ({"messages": TURNS[:2]}, None, ("user: a\nassistant: b\n", " b\n")),
+        ({"prompt": TURNS[:3], "completion": TURNS[3:]}, TEMPLATE, ("<u>a;<a>b;<u>a;<a>b;", "b;")),
+        ({"conversations": [{"from": x, "value": "c"} for x in ("human", "gpt")]}, TEMPLATE, ("<u>c;<a>c;", "c;")),
+        (PAIR, TEMPLATE, ("<u>NA;<a>007;", "007;")),
+        (PAIR, None, ("NA007", "007")),
+        ({"input_ids": [*b"_abc"], "attention_mask": [0, 1, 1, 1]}, None, ("abc", "bc")),
+        ({"input_ids": [*b"abc"], "labels": [-100, -100, 99]}, None, ("abc", "c")),
+    ],
+)
+def test_only_responses_are_targets(row, template, expected, tmp_path):
+    assert decode(read(write(tmp_path / "data.jsonl", [row] * 10), template).batch(0, 1)) == expected
+
+
+@pytest.mark.parametrize("name", ["data.csv", "data.parquet", "saved"])
+def test_tables_are_read_like_json(name, tmp_path):
+    import datasets
+
+    table, path = pd.DataFrame([PAIR] * 10), tmp_path / name
+    writers = {".csv": table.to_csv, ".parquet": table.to_parquet, "": datasets.Dataset.from_pandas(table).save_to_disk}
+    writers[path.suffix](path)
+    assert decode(read(f"file:{path}", format="rows" if "csv" in name else "auto").batch(0, 1)) == ("NA007", "007")
+
+
+def test_file_names_define_splits_and_fields_define_shards(tmp_path):
+    write(tmp_path / "train.jsonl", [{"prompt": "p", "completion": x, "source": x} for x in "xyxy"])
+    write(tmp_path / "val.jsonl", [PAIR])
+    data = read(f"file:{tmp_path}")
+    shards = data.split_data(Partition(name="source"), 2, None)
+    assert decode(data.validation[0]) == ("NA007", "007")
+    assert {decode(shards.sample(shard, 0, 1))[1] for shard in range(2)} == {"x", "y"}
+
+
+@pytest.mark.parametrize(
+    ("last", "context", "match"),
+    [
+        ({"messages": ["hi"]}, 8, "line 10.*'hi'"),
+        ({"input_ids": [1, 300]}, 8, "line 10.*300"),
+        (PAIR, 2, "context: got 2"),
+    ],
+)
+def test_unusable_records_are_rejected(last, context, match, tmp_path):
+    with pytest.raises(InputError, match=match):
+        read(write(tmp_path / "data.jsonl", [*[PAIR] * 9, last]), context=context)
+
+
+@pytest.mark.parametrize(
+    ("model", "config", "inputs", "labels"),
+    [
+        ("gpt2", {"n_layer": 1, "n_embd": 8, "n_head": 2}, b"NA007", [-100, -100, *b"007"]),
+        ("t5", {"num_layers": 1, "d_model": 8, "d_ff": 8, "d_kv": 4, "num_heads": 2}, b"NA", [*b"007"]),
+    ],
+)
+def test_loss_equals_that_of_the_unpadded_record(model, config, inputs, labels, tmp_path):
+    corpus = write(tmp_path / "data.jsonl", [PAIR] * 10)
+    workload = Transformers(model=model, config=config, corpus=corpus, lora={"r": 2}, metrics=user.count_labels)
+    task = workload.build(0, torch.float32, CPU)
+    scores = task.score(task.initial(), {}, task.validation)
+    expected = task.module.eval()(input_ids=torch.tensor([[*inputs]]), labels=torch.tensor([labels])).loss.item()
+    assert scores == {"loss": (pytest.approx(expected, rel=1e-5), 1), "labels": (3, 1), "rows": (1, 1)}
+    assert all(param.trained == ("lora_" in param.name) for unit in task.units for param in unit.params)
+
+
+def test_users_peft_model_on_tokenized_lists_saves_its_adapter(tmp_path):
+    import peft
+
+    workload = ModuleWorkload(model=user.llama_with_ia3, loss=None, dataset=user.tokenized, batch=4)
+    scenario = simdist.Scenario(
+        workload=workload, steps=1, optimizer={"name": "adamw", "lr": 0.1}, engine={"name": "inline"}
+    )
+    run = simdist.run(scenario, tmp_path / "run", progress=False)
+    loaded = peft.PeftModel.from_pretrained(user.llama(), tmp_path / "run/model").state_dict()
+    adapter = {name: x for name, x in loaded.items() if "ia3" in name}
+    assert adapter
+    assert all(torch.equal(x, run.parameters[name]) and (x != 1).any() for name, x in adapter.items())
+
+
+def test_lora_rejects_a_misspelled_layer_among_others():
+    with pytest.raises(InputError, match=r"workload\.lora\.target_modules: got 'vproj'"):
+        simdist.workloads.LoRA(target_modules=("q_proj", "vproj")).wrap(user.llama(), 0)
+
+
+def test_text_is_tokenized_again_only_after_a_change_or_damage(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    tokenizer, calls = create_byte_tokenizer(), iter(range(9))
+
+    def tokenize(letter):
+        cached = token_cache.cache_tokens(lambda text: np.array([next(calls)], np.int32), tokenizer, "1")
+        return cached(letter * token_cache.MIN_CHARS).item()
+
+    assert [*map(tokenize, "aba")] == [0, 1, 0]
+    tokenizer.add_tokens(["aa"])
+    assert tokenize("a") == 2
+    for file in tmp_path.rglob("*.npy"):
+        file.write_bytes(file.read_bytes()[:-1])
+    assert tokenize("a") == 3
