@@ -174,6 +174,7 @@ class Session:
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
+            **({"unequal_batches": True} if self.job.task.differs_from_plan else {}),
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},
             **({"final_replica_drift": _finite_or_none(drifts[-1])} if drifts else {}),

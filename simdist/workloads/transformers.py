@@ -199,6 +199,7 @@ class Transformers(Workload):
             find_target=itemgetter(1),
         )
         task.saves_adapter_only = self.lora is not None and self.pretrained and not task.buffers()
+        task.differs_from_plan = data.may_vary
         return task
 
     def _load_data(

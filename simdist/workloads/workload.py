@@ -145,6 +145,7 @@ class Task(LegacyTask, ABC):
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
         scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
+        differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
     """
@@ -166,6 +167,7 @@ class Task(LegacyTask, ABC):
     tensor_split: TensorSplit | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
+    differs_from_plan: bool = False
     saves_adapter_only: bool = False
     scale_costs: Callable[[Any], CostScales] | None = None
 

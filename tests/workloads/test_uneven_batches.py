@@ -88,6 +88,7 @@ def test_resumed_run_equals_a_retimed_one(changes, engine, tmp_path, request):
     columns = ["train_loss", "val_loss", "simulated_seconds", "sent_bytes_total"]
     assert resumed.steps[columns].equals(simdist.retime(whole, slow)[0].steps[columns])
     assert resumed.summary["params_sha256"] == whole.summary["params_sha256"]
+    assert whole.summary["unequal_batches"]
     assert np.ptp(whole.steps["compute_seconds"]) > 0.05 * whole.steps["compute_seconds"].mean()
 
 

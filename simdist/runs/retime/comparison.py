@@ -57,6 +57,8 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
         if not np.isfinite([*comparison.log_times[label].values()]).all():
             continue
         try:
+            if run.summary.get("unequal_batches"):
+                raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
                 raise InputError("reports load no model's code or files")
             scenario = _apply_conditions(Scenario.from_dict(run.saved), comparison)

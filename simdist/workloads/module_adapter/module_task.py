@@ -131,7 +131,7 @@ class ModuleTask(Task):
 
         costs = ShapeCosts(data, measure, trial.batches, on_shapes=shapes is not None, joins=self.joins)
         self.scale_costs = costs.scale if data.may_vary and self._device.type != "meta" else None
-        measured = costs.reference
+        measured, self.differs_from_plan = costs.reference, costs.unequal
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
         self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)

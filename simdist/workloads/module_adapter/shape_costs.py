@@ -42,6 +42,7 @@ class ShapeCosts:
 
     Attributes:
         reference: The costs of the first batches, to which all others are relative.
+        unequal: Whether the first batches differ in shape.
     """
 
     def __init__(
@@ -56,13 +57,13 @@ class ShapeCosts:
         self._data, self._measure, self._on_shapes, self._joins = data, measure, on_shapes, joins
         batches = [data.batch(slot, 1) for slot in range(NUM_PROBE_BATCHES if data.may_vary else samples)]
         shapes = [_list_shapes(batch) for batch in batches]
-        unequal = len(set(shapes)) > 1
-        samples = 1 if unequal and on_shapes else samples
+        self.unequal = len(set(shapes)) > 1
+        samples = 1 if self.unequal and on_shapes else samples
         self.reference = measure(batches[:samples])
         self._scales: dict[Shapes, CostScales] = {shapes[0]: {}} if len(set(shapes[:samples])) == 1 else {}
         self._slots: dict[Shapes, int] = {}
         self._unsearched = iter(range(_SEARCHED_BATCHES))
-        if unequal:
+        if self.unequal:
             self._reject_joins()
             notes = [note for note in self.reference.notes if not note.startswith("batches differ in cost")]
             self.reference = self.reference._replace(notes=(*notes, _NOTE))
