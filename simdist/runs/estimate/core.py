@@ -12,7 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
@@ -21,11 +21,13 @@ from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
 from simdist.machine.gc_control import disable_full_gc
+from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.builders import build_job, configure_task
+from simdist.runs.estimate.batch_split import count_micro_batches
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
-from simdist.runs.estimate.memory import PeakMemory, estimate_memory, estimate_stage_memory
+from simdist.runs.estimate.memory import FootprintFn, PeakMemory, estimate_job_memory
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
 from simdist.runs.estimate.step_range import estimate_step_range
 from simdist.runs.estimate.steps import (
@@ -44,6 +46,7 @@ from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 from simdist.timing.compute.useful_work import useful_seconds
+from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 from simdist.units import SECONDS_PER_DAY, format_size, format_time
 from simdist.workloads.workload import Task, Unit
@@ -72,6 +75,7 @@ class RunEstimate:
         bottleneck_bytes_per_step: bytes that all workers send over links whose rate is ``network.bandwidth``; None if
             there are none.
         largest_parameters: by FSDP unit, the names of the parameters with at least 5 % of its elements.
+        held: bytes that persist between steps, by category, for each worker or for one that stands for all.
     """
 
     scenario: Scenario
@@ -88,6 +92,7 @@ class RunEstimate:
     otherwise: tuple[str, float] | None = None
     bottleneck_bytes_per_step: float | None = None
     largest_parameters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    held: Sequence[Mapping[str, float]] = ()
 
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
@@ -198,9 +203,11 @@ class RunEstimate:
         """The fraction of step time that workers spend in the model's forward and backward passes."""
         useful = useful_seconds(self.ops, model := build_compute(self.scenario)) / self.steps
         if isinstance(log := self.recording, EventLog) and self.scenario.mesh.stages > 1:
-            stages = self.scenario.mesh.shape.group("stages", 0)
-            steps = ([tuple(log.waves[i] for i in waves) for _, waves in log.iter_steps(worker)] for worker in stages)
-            useful = math.fsum(useful_seconds(ops, model) for ops in steps) / len(stages) / self.steps
+            mesh, by_stage = self.scenario.mesh.shape, []
+            for first in mesh.group("stages", 0):
+                ops = [tuple(log.waves[i] for i in waves) for _, waves in log.iter_steps(first)]
+                by_stage.append(useful_seconds(ops, model, workers=mesh.group("stage_workers", first)))
+            useful = math.fsum(by_stage) / len(by_stage) / self.steps
         return useful / self.step_seconds if self.step_seconds else 0.0
 
     @property
@@ -216,6 +223,7 @@ class RunEstimate:
             "schedule": self.scenario.schedule.name,
             "parameters": self.parameters,
             "samples_per_worker": self.samples,
+            "global_batch": self.global_batch,
             "step_seconds": self.step_seconds,
             "step_seconds_range": list(self.step_range),
             "step_seconds_with": {f"wire.grads={self.otherwise[0]}": self.otherwise[1]} if self.otherwise else {},
@@ -244,16 +252,38 @@ class RunEstimate:
 
 
 class SimulatorCache:
-    """The step-time model of the latest estimate, reused with its routes and durations if the next one can share it."""
+    """Work that estimates share: their models, shape computations, and the latest step-time model."""
 
     def __init__(self) -> None:
+        self.shapes = MetaShapeCache()
+        #: The task graphs and collective durations of the latest step-time model.
+        self.shared = SharedResults()
         self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
+        self._models: list[tuple[object, Task, FootprintFn]] = []
+
+    def get_task(self, scenario: Scenario) -> Task:
+        """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
+        if scenario.mesh.tensor > 1:  # a worker's part depends on further settings
+            return build_meta_task(scenario)
+        settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype
+        for known, task, _ in self._models:
+            if known == settings:
+                _check_plannable(scenario)
+                return task
+        task = build_meta_task(scenario)
+        self._models.append((settings, task, cache(task.footprints)))
+        return task
+
+    def get_footprints(self, task: Task) -> FootprintFn:
+        """Return ``task.footprints``, cached if the task comes from :meth:`get_task`."""
+        return next((measure for _, known, measure in self._models if known is task), task.footprints)
 
     def get(self, scenario: Scenario) -> StepSimulator:
         """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
         settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
         if self._latest is None or self._latest[0] != settings:
-            self._latest = settings, build_step_simulator(scenario)
+            self.shared = SharedResults()
+            self._latest = settings, build_step_simulator(scenario, shared=self.shared)
         return self._latest[1]
 
 
@@ -267,27 +297,32 @@ def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEst
     Raises:
         InputError: if the scenario is invalid or cannot be estimated from shapes alone.
     """
-    return plan_task(scenario, build_meta_task(scenario), simulators)
+    simulators = simulators or SimulatorCache()
+    return plan_task(scenario, simulators.get_task(scenario), simulators)
 
 
 def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Return :func:`plan` of a scenario, given its model from :func:`build_meta_task`."""
-    simulator = (simulators or SimulatorCache()).get(scenario) if scenario.lockstep else None
+    simulators = simulators or SimulatorCache()
+    measure = simulators.get_footprints(task)
+    simulator = simulators.get(scenario) if scenario.lockstep else None
     job = build_planned_job(scenario, task, network_built=simulator is not None)
     recording, ops, times, ledger, passes, held, slow_link_bytes, notes = (
-        estimate_uniform_steps(scenario, job, simulator) if simulator else estimate_per_worker_steps(scenario, job)
+        estimate_uniform_steps(scenario, job, simulator, simulators.shapes)
+        if simulator
+        else estimate_per_worker_steps(scenario, job)
     )
+    stage, memory = estimate_job_memory(scenario, measure, job, held, ops)
     if job.stages:
-        stage, memory = estimate_stage_memory(scenario, job, held, ops)
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
-    else:
-        memory = estimate_memory(scenario, task, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
     parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task is only one worker's part
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
     sizes = parameters, task.samples_per_step, task.counted
     notes = (*job.notes, *notes)
+    if any(group.batch_share < 1 for group in scenario.compute.groups):
+        notes = (*notes, "FLOPs, memory and the bytes within a site are those of a full batch, also on slower GPUs")
     return RunEstimate(
         scenario,
         *sizes,
@@ -300,13 +335,13 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         notes,
         bottleneck_bytes_per_step=slow_link_bytes,
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
+        held=held,
     )
 
 
 def count_global_batch(scenario: Scenario, micro_batch: int) -> int:
     """Return the size of one step's batch over all workers, given that of one worker's micro-batch."""
-    trainers = (scenario.mesh.replicas - scenario.schedule.server_replicas) * scenario.mesh.shards
-    return micro_batch * scenario.accumulate * trainers
+    return round(micro_batch * count_micro_batches(scenario))
 
 
 def _list_largest_parameters(unit: Unit) -> tuple[str, ...]:
@@ -318,11 +353,11 @@ def _list_largest_parameters(unit: Unit) -> tuple[str, ...]:
 def estimate_step_seconds(scenario: Scenario, simulators: SimulatorCache | None = None) -> float:
     """Return ``plan(scenario).step_seconds``, without estimating bytes or memory if the schedule is in lockstep."""
     if not scenario.lockstep:
-        return plan(scenario).step_seconds
-    task = build_meta_task(scenario)
-    simulator = (simulators or SimulatorCache()).get(scenario)
+        return plan(scenario, simulators).step_seconds
+    simulators = simulators or SimulatorCache()
+    task, simulator = simulators.get_task(scenario), simulators.get(scenario)
     job = build_planned_job(scenario, task, network_built=True)
-    return simulate_uniform_seconds(scenario, job, simulator) / scenario.steps
+    return simulate_uniform_seconds(scenario, job, simulator, simulators.shapes) / scenario.steps
 
 
 def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:
@@ -330,8 +365,7 @@ def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Jo
     return build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
 
 
-def build_meta_task(scenario: Scenario) -> Task:
-    """Check that a scenario can be estimated, and build its model on the meta device."""
+def _check_plannable(scenario: Scenario) -> None:
     if not scenario.schedule.timeless:
         raise InputError(
             f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
@@ -339,6 +373,11 @@ def build_meta_task(scenario: Scenario) -> Task:
             "model instead"
         )
     check_size(scenario, planned=True)
+
+
+def build_meta_task(scenario: Scenario) -> Task:
+    """Check that a scenario can be estimated, and build its model on the meta device."""
+    _check_plannable(scenario)
     with translate_meta_errors(scenario):
         if scenario.mesh.tensor > 1:
             return build_tensor_parallel_task(scenario)

@@ -13,9 +13,9 @@ Allocator fragmentation, kernel workspaces, and memory used by NCCL and the driv
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import torch
 
@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from simdist.parallelism import Layout
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.workloads.workload import Task
+    from simdist.workloads.workload import Footprint
+
+#: A model's :meth:`Task.footprints`, possibly cached.
+FootprintFn: TypeAlias = "Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]"
 
 #: Display labels for the components of peak memory.
 PEAK_COMPONENT_LABELS = {
@@ -80,6 +83,10 @@ class PeakMemory:
         pools = zip(*(moment.pools for moment in moments), strict=True)
         return sum(self.held.values()) + sum(float(max(pool)) for pool in pools)
 
+    def fits(self, way: Checkpointing | None = None) -> bool:
+        """Return whether the reserved memory is within the device's, or the device's is unknown."""
+        return not self.device or self.reserved(way) <= self.device
+
     @property
     def verdict(self) -> str:
         """A short statement of whether the run fits on the device, and which activation checkpointing it needs."""
@@ -111,8 +118,17 @@ class PeakMemory:
         }
 
 
+def estimate_job_memory(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> tuple[int, PeakMemory]:
+    """Return :func:`estimate_stage_memory` for a pipeline, and otherwise 0 and the largest worker's estimate."""
+    if job.stages:
+        return estimate_stage_memory(scenario, measure, job, held, ops)
+    return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+
+
 def estimate_memory(
-    scenario: Scenario, task: Task, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
+    scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
     """Estimate the peak memory of one worker.
 
@@ -125,7 +141,7 @@ def estimate_memory(
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     moments, known = dict[Checkpointing, Sequence[MemorySnapshot]](), True
     for mode in CHECKPOINTING_MODES:
-        footprints = task.footprints(working, mode)
+        footprints = measure(working, mode)
         if footprints is None and mode != scenario.activation_checkpointing:
             continue
         known = known and footprints is not None
@@ -139,13 +155,15 @@ def estimate_memory(
             update=_peak_optimizer_bytes(ops),
         )
         moments[mode] = residence.snapshots()
-    return PeakMemory(dict(held), moments, scenario.activation_checkpointing, scenario.compute.memory_bytes, known)
+    return PeakMemory(
+        dict(held), moments, scenario.activation_checkpointing, scenario.compute.smallest.memory_bytes, known
+    )
 
 
 def estimate_stage_memory(
-    scenario: Scenario, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> tuple[int, PeakMemory]:
-    """Return the pipeline stage whose workers need the most memory, and its estimate.
+    """Return the pipeline stage whose workers fill the most of their memory, and its estimate.
 
     Args:
         held: bytes that persist between steps, by worker and category.
@@ -153,15 +171,18 @@ def estimate_stage_memory(
     working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
-    footprints = {mode: job.task.footprints(working, mode) for mode in CHECKPOINTING_MODES}
+    footprints = {mode: measure(working, mode) for mode in CHECKPOINTING_MODES}
     modes = [mode for mode in CHECKPOINTING_MODES if footprints[mode] is not None or mode == chosen]
-    estimates = []
+    estimates, groups = [], scenario.compute.list_worker_groups()
     for index, first in enumerate(mesh.group("stages", 0)):
         stage, ahead = job.restrict_to_stage(index), scenario.overlap.gathered_ahead
         moments = {mode: track_stage_memory(stage, footprints[mode], widths, ahead, update) for mode in modes}
-        most = max((held[worker] for worker in mesh.group("stage_workers", first)), key=lambda x: sum(x.values()))
-        estimates.append(PeakMemory(most, moments, chosen, scenario.compute.memory_bytes, bool(footprints[chosen])))
-    return max(enumerate(estimates), key=lambda entry: entry[1].reserved())
+        workers = mesh.group("stage_workers", first)
+        most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
+        own = tuple(groups[worker] for worker in workers) if groups else ()
+        device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
+        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints[chosen])))
+    return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:
