@@ -116,6 +116,9 @@ DOORS: dict[str, tuple[str, ...]] = {
     "opacus": ("simdist/runs/privacy_accounting.py",),
     "sklearn": ("simdist/workloads/digits.py", "scenarios/sfprompt.py"),
     "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
+    "peft": ("simdist/workloads/lora.py",),
+    "datasets": ("simdist/files/table_reader.py",),
+    "PIL": ("simdist/workloads/data/image_folder.py",),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
     "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
@@ -362,7 +365,7 @@ def test_libraries_are_declared() -> None:
     text = (ROOT / "pyproject.toml").read_text("utf-8")
     project = text[: text.index("dev = [")]
     declared = {name.lower() for name in re.findall(r'^ *(?:\w+ = \[)?"([A-Za-z0-9_-]+)>=', project, re.MULTILINE)}
-    distribution = {"yaml": "pyyaml", "sklearn": "scikit-learn", "pydantic_core": "pydantic"}
+    distribution = {"yaml": "pyyaml", "sklearn": "scikit-learn", "pydantic_core": "pydantic", "PIL": "pillow"}
     known = {"simdist", "analysis", "scenarios", *sys.stdlib_module_names}
     roots = {found.module.split(".")[0]: file for file in FILES + SCRIPTS for found in imports_of(file)}
     missing = {

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +21,7 @@ from simdist.compat.legacy_activation_memory import derive_footprints
 from simdist.compat.legacy_mixins import LegacyTask
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.errors import InputError
-from simdist.program.forward_segment import ForwardSegment
+from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
 from simdist.settings import Settings
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from simdist.workloads.partition import Partition
 
 Role = Literal["matrix", "embedding", "head", "vector"]
+#: The (sum, count) of each validation metric. The reported value is the quotient of their totals.
+Scores: TypeAlias = "dict[str, tuple[float, float]]"
 
 #: Gradients in the order in which they become ready. Each is paired with its indices into the unit's ``params``; there
 #: are several indices if a model parameter is split into parts.
@@ -138,6 +140,12 @@ class Task(LegacyTask, ABC):
         notes: Messages shown to the user before the run, such as skipped files and assumptions.
         data_shards: The disjoint shards of ``workload.partition``, or None if all workers sample from all the data or
             the task is only planned. Schedules use :meth:`shard_sizes` and :meth:`shard_batch`.
+        metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
+            mean of :meth:`judge`.
+        pools_validation: Whether :meth:`score` needs all validation batches in one call.
+        scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
+        saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
+        differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
     """
@@ -157,6 +165,11 @@ class Task(LegacyTask, ABC):
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
+    metrics: tuple[str, ...] = ()
+    pools_validation: bool = False
+    differs_from_plan: bool = False
+    saves_adapter_only: bool = False
+    scale_costs: Callable[[Any], CostScales] | None = None
 
     @property
     def counted(self) -> tuple[int, str]:
@@ -177,7 +190,7 @@ class Task(LegacyTask, ABC):
 
     @abstractmethod
     def batch(self, slot: int, step: int) -> Any:
-        """Return the batch for ``slot`` in ``step``. Tensor shapes must be the same for all slots.
+        """Return the batch for ``slot`` in ``step``. Tensor shapes may vary only with :attr:`scale_costs`.
 
         A slot is a worker or, with gradient accumulation, one micro-batch of a worker (see
         :class:`simdist.program.objective.RngKey`). Examples depend only on their position in the step's global batch:
@@ -290,6 +303,10 @@ class Task(LegacyTask, ABC):
         """Return the validation loss of a batch as a scalar."""
         return self.loss(params, batch)
 
+    def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
+        """Return the sum and the count of each of :attr:`metrics` over some validation batches."""
+        return {"loss": (sum(float(self.judge(params, buffers, batch)) for batch in batches), len(batches))}
+
     def measure_norm_statistics(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> dict[str, Tensor]:
@@ -305,7 +322,7 @@ class Task(LegacyTask, ABC):
         return values
 
     def save_config(self, folder: Path) -> None:
-        """Write the files other than weights that are needed to load the model, such as a tokenizer, to ``folder``."""
+        """Write what loads the model of the latest :meth:`state_dict`, such as a tokenizer or adapter."""
 
 
 class Size(NamedTuple):

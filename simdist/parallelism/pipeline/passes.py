@@ -24,7 +24,8 @@ from simdist.parallelism.pipeline import tied_weights
 from simdist.parallelism.pipeline.links import PlainLink, StageLink
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker
-from simdist.program.objective import MicroBatch, RngKey
+from simdist.program.forward_segment import CostScales
+from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
 from simdist.program.worker import Gradients, PackFn, UsageHint
 from simdist.workloads.stages import StagePass, Tensors
@@ -59,7 +60,7 @@ class StageGradients(NamedTuple):
     """A stage's unreduced gradients of one step, as :class:`simdist.program.worker.Gradients`.
 
     Attributes:
-        value: The loss, or zero before the last stage, followed by the usage flags of :attr:`Job.told`, if any.
+        value: The loss, or zero before the last stage, extended as ``Objective.tracked_params`` describes.
     """
 
     gradients: Values
@@ -116,6 +117,7 @@ class StagePasses:
         like = next(iter(own.values()))
         horizon = count * (step if options.flushes else job.steps)
         total: Values = {}
+        unlabeled = 0
         loss = like.new_zeros((), dtype=torch.promote_types(like.dtype, torch.float32))
 
         def load(number: int) -> MicroBatch:
@@ -129,7 +131,8 @@ class StagePasses:
                     options.borrowed = {name: job.precision.computing(x) for name, x in borrowed.items()}
                 micro, params = load(ahead), own | options.borrowed
                 inputs = await link.receive(worker, "activations", micro) if stage.index else ()
-                await self._record_forward(worker, local if self._regathers and ahead > (step - 1) * count else {})
+                regathered = local if self._regathers and ahead > (step - 1) * count else {}
+                await self._record_forward(worker, regathered, job.batch_costs.measure(micro))
                 result = self._compute(params, buffers, inputs, micro, like)
                 stashed = params if options.stashes else None
                 waiting.append({"inputs": list(inputs), "buffers": buffers, "params": stashed, "step": step})
@@ -145,7 +148,7 @@ class StagePasses:
                 continue
             micro = load(number)
             output_grads = () if stage.is_last else await link.receive(worker, "activation_grads", micro)
-            await self._record_backward(worker, local if self._regathers else {})
+            await self._record_backward(worker, local if self._regathers else {}, job.batch_costs.measure(micro))
             params = saved["params"] or own | options.borrowed
             if number in options.graphs:
                 result = options.graphs.pop(number)
@@ -153,12 +156,13 @@ class StagePasses:
                 result = self._compute(params, saved["buffers"], tuple(saved["inputs"]), micro, like)
             if stage.is_last and not like.is_meta:
                 loss = loss + (result.outputs[0] / count).to(loss.dtype)
+                unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
                 output_grads = (torch.ones_like(result.outputs[0]) / count,)
             input_grads = self._accumulate(total, *result.backward(output_grads))
             del result, saved
             if stage.previous is not None and stage.previous.differentiated:
                 await link.send(worker, "activation_grads", input_grads, micro)
-        return await self._complete(worker, total, own | options.borrowed, loss, buffers)
+        return await self._complete(worker, total, own | options.borrowed, loss, buffers, unlabeled)
 
     @property
     def _regathers(self) -> bool:
@@ -191,7 +195,7 @@ class StagePasses:
         return input_grads
 
     async def _complete(
-        self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values
+        self, worker: Worker, total: Values, params: Values, loss: Tensor, buffers: Values, unlabeled: int
     ) -> StageGradients:
         """Fill in the gradients of unused parameters, and add those that later stages computed for tied ones."""
         used = set(total)
@@ -208,7 +212,7 @@ class StagePasses:
             # A later stage that did not use a tied parameter returns zeros.
             others = {param.name for param, _ in self.stage.lent} - used
             used |= {name for name in others if loss.is_meta or total[name].any()}
-            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in used) for name in self.job.told])])
+            loss = torch.cat([loss.reshape(1), loss.new_tensor([*(name in used for name in self.job.told), unlabeled])])
         return StageGradients(total, loss, buffers)
 
     @uniform
@@ -222,20 +226,22 @@ class StagePasses:
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     @uniform
-    async def _record_forward(self, worker: Worker, local: Values) -> None:
+    async def _record_forward(self, worker: Worker, local: Values, scales: CostScales) -> None:
         """Simulate the time of a forward pass and, if ``local`` holds the shards, of gathering them again."""
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment, self.job.computes_in)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
 
     @uniform
-    async def _record_backward(self, worker: Worker, local: Values) -> None:
+    async def _record_backward(self, worker: Worker, local: Values, scales: CostScales) -> None:
         """Like :meth:`_record_forward`, for a backward pass."""
         for segment in self.layout.passes.backward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if segment.runs:
-                await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
+                await compute_backward(
+                    worker, segment.scale(scales), self.job.computes_in, self.job.activation_checkpointing
+                )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)

@@ -27,7 +27,7 @@ DEFAULT_BANDWIDTHS = (1e8, 3e8, 1e9, 3e9, 1e10, 3e10, 1e11, 4e11)
 
 
 def build_comparison(
-    paths: Sequence[Path], target: float | None = None, by: Sequence[str] | None = None, trusted: Any = ()
+    paths: Sequence[Path], target: float | str | None = None, by: Sequence[str] | None = None, trusted: Any = ()
 ) -> Comparison:
     """Compare the runs below ``paths``, adding one site alone and the bandwidths that imported runs lack.
 
@@ -57,6 +57,8 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
         if not np.isfinite([*comparison.log_times[label].values()]).all():
             continue
         try:
+            if run.summary.get("unequal_batches"):
+                raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
                 raise InputError("reports load no model's code or files")
             scenario = _apply_conditions(Scenario.from_dict(run.saved), comparison)

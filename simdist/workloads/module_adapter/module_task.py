@@ -18,12 +18,15 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
+from simdist.workloads.lora import save_adapter
 from simdist.workloads.module_adapter.activation_memory import module_footprints
+from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
-from simdist.workloads.module_adapter.fsdp_units import measure_units
+from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
 from simdist.workloads.module_adapter.module_stages import SplitModule
 from simdist.workloads.module_adapter.norm_layers import replace_running_statistics
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
@@ -36,12 +39,13 @@ from simdist.workloads.module_adapter.probe import (
 )
 from simdist.workloads.module_adapter.protocols import BatchSource, ModuleSettings
 from simdist.workloads.module_adapter.shape_copy import ShapeCopy
+from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
-from simdist.workloads.workload import Footprint, Task
+from simdist.workloads.workload import Footprint, Scores, Task
 
 
 class ModuleTask(Task):
@@ -55,6 +59,7 @@ class ModuleTask(Task):
         to_arguments: Converts a batch to the form that the module and the loss take, or None if it has that form.
         save_tokenizer: Writes the model's tokenizer to a folder, or None if there is no tokenizer.
         shapes: A copy of the module on which to count FLOPs, or None to count them on the module.
+        find_target: Returns the target of a batch for metrics, or None to use that of the loss.
     """
 
     skips = True
@@ -70,6 +75,7 @@ class ModuleTask(Task):
         to_arguments: Callable[[Any], Any] | None = None,
         save_tokenizer: Callable[[Path], None] | None = None,
         shapes: ShapeCopy | None = None,
+        find_target: Callable[[Any], Any] | None = None,
     ) -> None:
         self._save_tokenizer = save_tokenizer
         self._dtype = next(module.parameters()).dtype
@@ -81,6 +87,7 @@ class ModuleTask(Task):
         self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
         self._layout = ParamLayout(module, settings.split)
         self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
+        self._find_target = find_target or self._loss_caller.find_target
         self._device = next(module.parameters()).device
         if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
@@ -98,31 +105,42 @@ class ModuleTask(Task):
         self._generators, self._probe_batches = trial.generators, trial.batches
         self._footprints: dict[tuple[object, ...], Sequence[Footprint] | None] = {}
 
-        def loss(slot: int) -> Tensor:
-            draw = RngKey(slot, 1)
-            with self.around(draw):
-                return self.run(start, trial.buffers, MicroBatch(self.batch(slot, 1), draw))
+        def loss(slot: int, batch: Any) -> Tensor:
+            with self.around(draw := RngKey(slot, 1)):
+                return self.run(start, trial.buffers | self._constants, MicroBatch(batch, draw))
 
-        def loss_of_copy(slot: int, call: Callable[..., Any]) -> Tensor:
+        def loss_of_copy(slot: int, batch: Any, call: Callable[..., Any]) -> Tensor:
             with self.around(RngKey(slot, 1)):
-                return self._loss_caller.loss(call, self.batch(slot, 1))
+                return self._loss_caller.loss(call, batch)
 
         with unfreeze_parameters(module):
-            uses = trial.roles or infer_roles(loss(0), self._layout.module_params, module)
+            uses = trial.roles or infer_roles(loss(0, self.batch(0, 1)), self._layout.module_params, module)
         specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
         self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
         initial_state = {**trial.buffers, **self._initial}
         self._changing = {name: initial_state[name] for name in trial.changing}
-        losses = [partial(loss, slot) for slot in range(trial.batches)]
-        copy_losses = [partial(loss_of_copy, slot) for slot in range(trial.batches)]
         names = unit_names(module, settings.units)
-        measure = partial(measure_units, module, losses, self._layout.module_params, specs, names)
-        # Seed the RNGs for any random numbers that the backward pass draws.
-        with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device):
-            measured = measure() if shapes is None else shapes.measure_units(copy_losses, specs, names, measure)
+
+        def measure(batches: Sequence[Any]) -> MeasuredUnits:
+            losses = [partial(loss, slot, batch) for slot, batch in enumerate(batches)]
+            copy_losses = [partial(loss_of_copy, slot, batch) for slot, batch in enumerate(batches)]
+            on_module = partial(measure_units, module, losses, self._layout.module_params, specs, names)
+            # Seed the RNGs for any random numbers that the backward pass draws.
+            with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device), torch.enable_grad():
+                return on_module() if shapes is None else shapes.measure_units(copy_losses, specs, names, on_module)
+
+        costs = ShapeCosts(data, measure, trial.batches, on_shapes=shapes is not None, joins=self.joins)
+        self.scale_costs = costs.scale if data.may_vary and self._device.type != "meta" else None
+        measured, self.differs_from_plan = costs.reference, costs.unequal
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
-        self._values.load(start, trial.buffers)
+        self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)
+        self.metrics, self.pools_validation = ("loss",), settings.metrics is not None
+        # A library's language model is no classifier, so it needs no pass to find that out.
+        if self._device.type != "meta" and (shapes is None or self.pools_validation):
+            with torch.no_grad():
+                self.metrics = self._metrics.detect(self._predict(start, self._changing, x) for x in self.validation)
+        self.load(start, trial.buffers | self._constants)
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -167,6 +185,7 @@ class ModuleTask(Task):
         return {part: x.reshape(self._initial[part].shape) for part, x in parts.items()}
 
     def save_config(self, folder: Path) -> None:
+        save_adapter(self._module, folder, self.saves_adapter_only)
         hugging_face.save_config(self._module, folder)
         if self._save_tokenizer is not None:
             self._save_tokenizer(folder)
@@ -191,7 +210,7 @@ class ModuleTask(Task):
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return the loss and the updated buffers. Gradients flow to the module's parameters, not to ``params``."""
-        loss = self.run(params, buffers, micro)
+        loss = skip_empty_means(partial(self.run, params, buffers, micro))
         return loss, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
 
     def measure_norm_statistics(
@@ -240,7 +259,7 @@ class ModuleTask(Task):
     def _differentiate(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
     ) -> MicroBatchResult:
-        loss = part(self.run(params, buffers, micro))
+        loss = part(skip_empty_means(partial(self.run, params, buffers, micro)))
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
         loss.backward()
         gradients = self._values.pop_gradients(params)
@@ -250,13 +269,23 @@ class ModuleTask(Task):
 
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch in eval mode, with the same random numbers in every evaluation."""
-        index, data = batch
+        return self._predict(params, buffers, batch).loss
+
+    def score(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batches: Sequence[Any]) -> Scores:
+        return self._metrics.score(self._predict(params, buffers, batch) for batch in batches)
+
+    def _predict(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Prediction:
+        (index, data), outputs = batch, list[Any]()
+
+        def compute_loss() -> Tensor:
+            self._values.load(params, buffers)
+            return self.compute_loss(data, params, outputs)
+
         self._set_mode(training=False)
-        self._values.load(params, buffers)
         with seed_global_rngs(f"validation/{index}"):
-            loss = self.compute_loss(data, params).detach()
+            loss = skip_empty_means(compute_loss).detach()
         self._check_constants("during validation")
-        return loss
+        return Prediction(loss, select_logits(outputs[-1]), self._find_target(data))
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
         """Load ``params`` and ``buffers`` into the module and return the training loss of the micro-batch ``micro``."""
@@ -268,8 +297,8 @@ class ModuleTask(Task):
         self._set_mode(training=True)
         self._values.load(params, buffers)
 
-    def compute_loss(self, data: Any, params: dict[str, Tensor]) -> Tensor:
-        """Return the loss of a batch for the module as it is, which must hold ``params``."""
+    def compute_loss(self, data: Any, params: dict[str, Tensor], outputs: list[Any] | None = None) -> Tensor:
+        """Return the loss of a batch for the module, which must hold ``params``; append its output to ``outputs``."""
         dtype = next(iter(params.values())).dtype
 
         def prepare_input(x: Any) -> Any:
@@ -280,11 +309,14 @@ class ModuleTask(Task):
             # Always copy: the module may modify its input in place or set requires_grad on it.
             return x.to(dtype) if cast else x.clone()
 
-        with grouped_mm_in_any_dtype(self._device):
-            return self._loss_caller.loss(self._call_module, tree_map(prepare_input, data))
+        def call_module(*args: Any, **kwargs: Any) -> Any:
+            output = self._cast_output(self._module(*args, **kwargs))
+            if outputs is not None:
+                outputs.append(output)
+            return output
 
-    def _call_module(self, *args: Any, **kwargs: Any) -> Any:
-        return self._cast_output(self._module(*args, **kwargs))
+        with grouped_mm_in_any_dtype(self._device):
+            return self._loss_caller.loss(call_module, tree_map(prepare_input, data))
 
     def _cast_output(self, output: Any) -> Any:
         dtype = self.output_dtype
