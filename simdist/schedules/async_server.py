@@ -15,6 +15,7 @@ from simdist.parallelism.pass_order import build_pass_order, compute_backward, c
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.parallelism.replica_statistics import average_models
 from simdist.program import Worker, together
+from simdist.program.forward_segment import CostScales
 from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState, count_bytes
@@ -161,13 +162,13 @@ class AsyncServerProgram(ServerProgram):
         model, report = await replica.apply_gradients(alone, model, gradients, version)
         return self._pack(model, pushed), report
 
-    async def simulate_compute(self, worker: Worker) -> None:
+    async def simulate_compute(self, worker: Worker, scales: CostScales | None = None) -> None:
         """Simulate the compute time of one micro-batch's passes, issued as one group of operations."""
         job, passes = self.job, self.passes
-        forward = [compute_forward(worker, segment, job.computes_in) for segment in passes.forward]
+        forward = [compute_forward(worker, segment.scale(scales), job.computes_in) for segment in passes.forward]
         checkpointing = job.activation_checkpointing
         backward = [
-            compute_backward(worker, segment, job.computes_in, checkpointing)
+            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing)
             for segment in passes.backward * (1 + sum(one.extra_backward_passes for one in job.transforms))
             if segment.runs
         ]

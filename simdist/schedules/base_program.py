@@ -94,7 +94,7 @@ class ReplicaProgram(Program):
         """Return the validation losses that ``evaluation.of`` selects. ``worker`` spans the model's replicas."""
         if self.differs:
             return await self.replica.losses(worker, await self.gather_model(worker, state), self.get_trained(state))
-        return {"val_loss": await self.replica.validate(worker, self.get_trained(state))}
+        return await self.replica.score_state(worker, self.get_trained(state))
 
     async def gather_model(self, worker: Worker, state: Any) -> Values:
         """Return the full parameters and buffers, at no simulated cost. ``worker`` spans the model's replicas."""

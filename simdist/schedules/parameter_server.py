@@ -15,6 +15,7 @@ from simdist.parallelism.pipeline.passes import PipelineStep
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.parallelism.worker_state import StepGradients
 from simdist.program import MeshShape, Worker
+from simdist.program.forward_segment import CostScales
 from simdist.program.worker import Gradients
 from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.schedule import Conflicts, Schedule
@@ -45,15 +46,15 @@ class UnshardedPasses:
 
     job: Job
     micros: Sequence[int]
-    simulate: Callable[[Worker], Awaitable[None]] | None = None
+    simulate: Callable[[Worker, CostScales], Awaitable[None]] | None = None
 
     async def run(
         self, worker: Worker, local: Values, buffers: Values, step: int, data_shard: int | None, options: PipelineStep
     ) -> Gradients:
         job = self.job
         if self.simulate is not None:
-            for _ in self.micros:
-                await self.simulate(worker)
+            for micro in self.micros:
+                await self.simulate(worker, job.batch_costs.select(worker, step, micro, data_shard))
         params = {p.name: job.precision.computing(local[p.name]) for unit in job.task.units for p in unit.params}
         mutable = {name: params[name] for name in job.task.buffers() if name not in buffers}
         return worker.ops.gradients(job.objective(step, self.micros, data_shard), params, buffers | mutable)

@@ -22,6 +22,7 @@ from torch import nn
 from simdist.errors import InputError, format_install_command, suggest
 from simdist.settings import resolve_absolute_path
 from simdist.workloads import config_overrides, config_snapshots
+from simdist.workloads.data.token_cache import cache_tokens
 from simdist.workloads.gpu_kernels.substitution import use_gpu_kernels
 
 #: Characters tokenized per call. Bounds memory, since a tokenizer keeps the offsets of every token of its input.
@@ -240,7 +241,7 @@ def load_tokenizer(name: str, revision: str) -> Callable[[str], npt.NDArray[np.i
     Raises:
         InputError: If the model has no tokenizer. The function raises it if the tokenizer does not know the text.
     """
-    tokenizer = _open_tokenizer(name, revision)
+    tokenizer = open_tokenizer(name, revision)
 
     def cut(text: str) -> npt.NDArray[np.int32]:
         pieces = (text[start : start + _CHUNK_CHARS] for start in range(0, len(text), _CHUNK_CHARS))
@@ -255,10 +256,11 @@ def load_tokenizer(name: str, revision: str) -> Callable[[str], npt.NDArray[np.i
             )
         return tokens
 
-    return cut
+    return cache_tokens(cut, tokenizer, f"{_import_transformers().__version__}/{_CHUNK_CHARS}")
 
 
-def _open_tokenizer(name: str, revision: str) -> Any:
+def open_tokenizer(name: str, revision: str) -> Any:
+    """Return a model's tokenizer. Raise InputError if it has none."""
     try:
         tokenizer = _load(_import_transformers().AutoTokenizer.from_pretrained, name, revision)
     except InputError as error:
@@ -276,11 +278,16 @@ def save_tokenizer(name: str, revision: str, folder: Path) -> None:
     Raises:
         InputError: If the model has no tokenizer.
     """
-    _open_tokenizer(name, revision).save_pretrained(folder)
+    open_tokenizer(name, revision).save_pretrained(folder)
 
 
 def save_byte_tokenizer(folder: Path) -> None:
     """Write a tokenizer whose token IDs are the UTF-8 bytes of the text to ``folder``."""
+    create_byte_tokenizer().save_pretrained(folder)
+
+
+def create_byte_tokenizer() -> Any:
+    """Return a tokenizer whose token IDs are the UTF-8 bytes of the text."""
     import tokenizers
     from transformers.convert_slow_tokenizer import bytes_to_unicode
 
@@ -288,7 +295,7 @@ def save_byte_tokenizer(folder: Path) -> None:
     backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, []))
     backend.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     backend.decoder = tokenizers.decoders.ByteLevel()
-    _import_transformers().PreTrainedTokenizerFast(tokenizer_object=backend).save_pretrained(folder)
+    return _import_transformers().PreTrainedTokenizerFast(tokenizer_object=backend)
 
 
 def save_config(model: Any, folder: Path) -> None:

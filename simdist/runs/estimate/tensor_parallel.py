@@ -21,6 +21,11 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
     """
     mesh, workload = scenario.mesh, scenario.workload
     if isinstance(workload, Transformers):
+        if workload.lora is not None:
+            raise InputError(
+                f"mesh.tensor: got {mesh.tensor} with workload.lora, whose adapters have no tensor-parallel layout; "
+                "expected 1, or workload.lora=null"
+            )
         workload = find_equivalent_decoder(workload) or workload
     # A subclass that builds another task may have other layers.
     if not isinstance(workload, Decoder) or type(workload).build is not Decoder.build:

@@ -132,7 +132,7 @@ class DADAOProgram(LocalProgram):
         v = await self._flow(worker, v, 1 - now)
         report = {"lr": self.job.rule.lr}
         for name in ("train_loss", "grad_norm"):
-            if values := [each[name] for each in reports if name in each]:
+            if values := [each[name] for each in reports if each.get(name) is not None]:
                 report[name] = torch.stack(values).mean(0)
         return DADAOState(_replace_params(trained, v[0]), v[1:], gradients), report
 

@@ -163,7 +163,7 @@ class SplitProgram(FederatedProgram):
         return await self.finish_step(worker, state, step, report | {"val_loss": None})
 
     async def evaluate(self, worker: Worker, state: SplitServerState) -> Report:
-        return {"val_loss": await self._whole.loss_of(worker, *await self._assemble(worker, state))}
+        return await self._whole.score(worker, *await self._assemble(worker, state))
 
     async def _serve(
         self, worker: Worker, state: SplitServerState, clients: list[int], step: int
@@ -192,7 +192,8 @@ class SplitProgram(FederatedProgram):
     def _select_metrics(side: Side, reports: Sequence[Report]) -> Report:
         """Return the mean of ``reports``, with the loss and the gradient norm only for the side that has the loss."""
         keys = [key for key in ("train_loss", "grad_norm") if key in reports[0] and side.stages[-1].is_last]
-        return {"lr": reports[0]["lr"]} | {key: torch.stack([x[key] for x in reports]).mean(0) for key in keys}
+        values = {key: [x[key] for x in reports if x[key] is not None] for key in keys}
+        return {"lr": reports[0]["lr"]} | {key: torch.stack(each).mean(0) for key, each in values.items() if each}
 
     async def _average_copies(self, worker: Worker, state: SplitServerState, clients: list[int]) -> SplitServerState:
         """Apply the copies' mean change to the server's part, and restart them from it with fresh optimizers."""

@@ -38,6 +38,7 @@ class Side(Task):
         self.owners = tuple(stage.index for stage in stages for _ in stage.stretches)
         self.samples_per_step, self.skips = self.whole.samples_per_step, self.whole.skips
         self.examples, self.data_shards = self.whole.examples, self.whole.data_shards
+        self.scale_costs = self.whole.scale_costs
 
     def initial(self) -> dict[str, Tensor]:
         initial = self.whole.initial()

@@ -14,7 +14,7 @@ from simdist.parallelism.pipeline.links import Direction, StageLink, name_bounda
 from simdist.parallelism.pipeline.passes import PipelineStep, StageGradients
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.program import Worker
-from simdist.program.objective import MicroBatch, RngKey
+from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.schedules.federated.split_learning_model import BODY, Side
 from simdist.workloads.stages import StagePass, Tensors
 
@@ -88,10 +88,11 @@ class SidePasses:
         micros = [MicroBatch(batch, RngKey(slot, step)) for slot, batch in zip(slots, batches, strict=True)]
         loss = like.new_zeros((), dtype=torch.promote_types(like.dtype, torch.float32))
         total: Values = {}
+        unlabeled = 0
         waiting: list[tuple[StageTask, StagePass, MicroBatch]] = []
 
         async def run_backward(stage: StageTask, result: StagePass, micro: MicroBatch, output_grads: Tensors) -> None:
-            await self._record(worker, local, stage, backward=True)
+            await self._record(worker, local, stage, micro, backward=True)
             input_grads, grads = result.backward(output_grads)
             for name, grad in grads.items():
                 grad = grad.to(job.precision.reduce or grad.dtype).contiguous()
@@ -102,11 +103,12 @@ class SidePasses:
         for stage in self._side.stages:
             for micro in micros:
                 inputs = await link.receive(worker, "activations", micro) if stage.index else ()
-                await self._record(worker, local if micro is not micros[0] else {}, stage, backward=False)
+                await self._record(worker, local if micro is not micros[0] else {}, stage, micro, backward=False)
                 result = self._run_forward(stage, params, buffers, inputs, micro)
                 buffers = buffers | result.buffers
                 if stage.is_last:
                     loss = loss + (result.outputs[0].sum() / count).to(loss.dtype)
+                    unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
                     await run_backward(stage, result, micro, (torch.ones_like(result.outputs[0]) / count,))
                 else:
                     await link.send(worker, "activations", result.outputs, micro)
@@ -114,7 +116,7 @@ class SidePasses:
         for stage, result, micro in waiting:
             await run_backward(stage, result, micro, await link.receive(worker, "activation_grads", micro))
         if job.told:
-            loss = torch.cat([loss.reshape(1), loss.new_tensor([float(name in total) for name in job.told])])
+            loss = torch.cat([loss.reshape(1), loss.new_tensor([*(name in total for name in job.told), unlabeled])])
         for name in self._trained.keys() - total.keys():
             total[name] = torch.zeros_like(params[name], dtype=job.precision.reduce)
         return StageGradients(total, loss, buffers)
@@ -136,11 +138,12 @@ class SidePasses:
             full |= await self._layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
         return {name: self._job.precision.computing(x) for name, x in full.items()}
 
-    async def _record(self, worker: Worker, local: Values, stage: StageTask, backward: bool) -> None:
+    async def _record(self, worker: Worker, local: Values, stage: StageTask, micro: MicroBatch, backward: bool) -> None:
         """Simulate the time of a stage's pass and, with ``reshard_after_forward``, of gathering ``local`` again."""
         job, passes = self._job, self._layout.passes
         segments: tuple[SegmentPass, ...] = passes.backward if backward else passes.forward
-        for segment in segments:
+        scales = job.batch_costs.measure(micro)
+        for segment in (segment.scale(scales) for segment in segments):
             if segment.stretch is None or self._side.owners[segment.stretch] != stage.index:
                 continue
             for unit in segment.gathers if local and job.reshard_after_forward else ():

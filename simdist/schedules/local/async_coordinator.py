@@ -187,7 +187,7 @@ class Coordinator:
         replicas, reports = self.job.mesh.replicas, state.queues["reports"]
         state.queues["reports"] = reports[replicas:]
         row: dict[str, Any] = {"step": state.reported + 1, "val_loss": None}
-        for name in reports[0]:
-            values = [report[name] for report in reports[:replicas]]
+        for name in dict.fromkeys(name for report in reports[:replicas] for name in report):
+            values = [report[name] for report in reports[:replicas] if name in report]
             row[name] = values[0] if len(set(values)) == 1 else fmean(values)
         return state._replace(reported=state.reported + 1), row

@@ -131,7 +131,7 @@ class AsyncLocalProgram(Program):
             params = await self.gather_params(worker, state.trained, server)
             if leads:
                 buffers = average_models(server.buffers.values())
-                row["val_loss"] = await self.replica.loss_of(worker.alone(), params, buffers)
+                row |= await self.replica.score(worker.alone(), params, buffers)
         return state, row if leads else {}
 
     async def parameters(self, worker: Worker, state: AsyncState) -> Values | None:

@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -14,6 +13,7 @@ from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import Replica, WorkerState
+from simdist.parallelism.validation import average_reports
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.program import MeshShape, Worker, together
 from simdist.program.program import Report
@@ -149,12 +149,12 @@ class DiPaCoProgram(LocalProgram):
     async def evaluate(self, worker: Worker, state: DiPaCoState) -> Report:
         report: Report = {}
         if self.job.judges != "each":
-            losses = [await self.replica.loss_of(worker, *path) for path in await self._gather_paths(worker, state)]
-            report = {f"val_loss_path{path}": loss for path, loss in enumerate(losses)}
-            report["val_loss"] = torch.stack(losses).mean()
+            scores = [await self.replica.score(worker, *path) for path in await self._gather_paths(worker, state)]
+            report = {f"val_loss_path{path}": one["val_loss"] for path, one in enumerate(scores)}
+            report |= average_reports(scores)
         if self.job.judges != "mean":
             each = await self.each_replica.losses(worker, {}, state.trained)
-            report["val_loss" if self.job.judges == "each" else "val_loss_each"] = each["val_loss"]
+            report |= average_reports([each], "" if self.job.judges == "each" else "_each")
         return report
 
     async def gather_model(self, worker: Worker, state: DiPaCoState) -> dict[str, Tensor]:

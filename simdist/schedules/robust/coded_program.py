@@ -21,6 +21,7 @@ from simdist.parallelism.layout import Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.replica import Replica, WorkerState
 from simdist.program import Worker
+from simdist.program.forward_segment import CostScales
 from simdist.program.program import Report
 from simdist.program.requests import Message
 from simdist.program.state_serialization import DynamicState, count_bytes
@@ -165,6 +166,9 @@ class CodedProgram(ServerProgram):
             losses += [by_chunk[str(chunk)] for chunk in range(self.workers)]
             if part == 0:
                 buffers = next(side["buffers"] for _, side in results.values() if "buffers" in side)
+        # Results in older checkpoints lack the count of micro-batches without labels.
+        width = max(map(len, losses))
+        losses = [[*row, *[0.0] * (width - len(row))] for row in losses]
         loss = torch.tensor(losses, dtype=torch.float64).sum(0) / self.workers
         return await _combine(alone, terms, "decode"), loss, buffers
 
@@ -193,7 +197,13 @@ class CodedProgram(ServerProgram):
         tasks = [Task(*task) for task in state.pending["tasks"]]
         if not tasks:
             return state
-        passes = sum(len(self.micros[part]) * (self.scheme.parts[part].code.stragglers + 1) for _, part in tasks)
+        assert worker.index is not None
+        passes = [
+            self.job.batch_costs.measure_worker(chunk + 1, task.job, micro)
+            for task in tasks
+            for chunk in self.scheme.parts[task.part].code.encode(worker.index - 1)
+            for micro in self.micros[task.part]
+        ]
         if (newer := await self._simulate_passes(worker, passes)) is not None:
             return self._accept(state, newer)
         results = [await self._compute_task(worker, task, *state.models[str(task.job)]) for task in tasks]
@@ -211,15 +221,18 @@ class CodedProgram(ServerProgram):
         models[str(round)] = [assignment.tensor, buffers]
         return TrainerState(round, DynamicState(models), DynamicState(tasks=tasks))
 
-    async def _simulate_passes(self, worker: Worker, count: int) -> Message | None:
-        """Simulate ``count`` micro-batches, but stop between FSDP units at a newer assignment, which is returned."""
+    async def _simulate_passes(self, worker: Worker, batches: list[CostScales]) -> Message | None:
+        """Simulate some micro-batches, but stop between FSDP units at a newer assignment, which is returned."""
         job, passes = self.job, self.replica.layout.passes
-        segments = [partial(compute_forward, worker, segment, job.computes_in) for segment in passes.forward] + [
-            partial(compute_backward, worker, segment, job.computes_in, job.activation_checkpointing)
-            for segment in passes.backward
-            if segment.runs
-        ]
-        for simulate in segments * count:
+        segments = []
+        for scales in batches:
+            segments += [partial(compute_forward, worker, one.scale(scales), job.computes_in) for one in passes.forward]
+            segments += [
+                partial(compute_backward, worker, one.scale(scales), job.computes_in, job.activation_checkpointing)
+                for one in passes.backward
+                if one.runs
+            ]
+        for simulate in segments:
             await simulate()
             if (newer := await worker.poll("assignment")) is not None:
                 return newer

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from simdist.errors import InputError, RunError
 from simdist.program.objective import MicroBatch, Params, RngKey
+from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.param_swap import ModuleStateLoader
 from simdist.workloads.module_adapter.stage_forward import StageForward, UnitStandIns
 from simdist.workloads.module_adapter.stage_probe import StageContents, describe_split
@@ -77,6 +78,19 @@ class SplitModule:
         return StagePass(tuple(x.detach().clone() for x in graph.outputs), after, backward)
 
     def _forward(self, index: int, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch) -> _Graph:
+        if index < len(self._points.starts):
+            return self._build_graph(index, params, buffers, inputs, micro)
+        graphs = []
+
+        def compute_loss() -> Tensor:
+            graphs.append(self._build_graph(index, params, buffers, inputs, micro))
+            return graphs[-1].outputs[0]
+
+        with torch.enable_grad():
+            loss = skip_empty_means(compute_loss)
+        return graphs[-1]._replace(outputs=(loss,))
+
+    def _build_graph(self, index: int, params: Params, buffers: Params, inputs: Tensors, micro: MicroBatch) -> _Graph:
         task, dtype, self._latest = self._task, next(iter(params.values())).dtype, None
         # The code before the stage also runs, on whatever the other parameters hold.
         self._values.cast_params(dtype)
