@@ -18,7 +18,7 @@ class BackwardResult(NamedTuple):
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
         loss: The loss, followed by a 1 or 0 for whether each of :attr:`Objective.tracked_params`, if any, received a
-            gradient, and by the number of micro-batches without labels.
+            gradient, and with :attr:`Objective.counts_unlabeled` by the number of micro-batches without labels.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -95,7 +95,9 @@ def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, part
     if not objective.tracked_params:
         return loss
     flags = [float(name in reached) for name in objective.tracked_params]
-    return torch.cat([loss.reshape(1), loss.new_tensor([*flags, sum(map(is_unlabeled, parts))])])
+    if objective.counts_unlabeled:
+        flags.append(sum(map(is_unlabeled, parts)))
+    return torch.cat([loss.reshape(1), loss.new_tensor(flags)])
 
 
 def reject_unexpected_gradient(name: str, micro: MicroBatch, objective: Objective) -> None:

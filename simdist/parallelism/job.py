@@ -191,7 +191,9 @@ class Job:
         micros = tuple(range(self.accumulate))
         return tuple((micro,) for micro in micros) if self.sync_every else (micros,)
 
-    def objective(self, step: int, micros: Sequence[int] = (0,), data_shard: int | None = None) -> Objective:
+    def objective(
+        self, step: int, micros: Sequence[int] = (0,), data_shard: int | None = None, *, counts_unlabeled: bool = False
+    ) -> Objective:
         """Return the contribution of the micro-batches ``micros`` to a worker's mean loss in ``step``.
 
         The batches come from ``data_shard``, by default from the worker's own data.
@@ -209,6 +211,7 @@ class Job:
             trained=frozenset(param.name for unit in task.units for param in unit.params if param.trained),
             unreached=frozenset(param.name for unit in task.units for param in unit.params if not param.reached),
             tracked_params=self.told,
+            counts_unlabeled=counts_unlabeled,
             joins=task.joins,
             vectorises=task.vectorises,
             # Verify only at steps 1, 2, 4, 8, ...

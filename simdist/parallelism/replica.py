@@ -219,21 +219,22 @@ class Replica(ReplicaEvaluation):
             gradients: Gradients | None = None
             for micro in micros:
                 scales = job.batch_costs.select(worker, step, micro, data_shard)
-                full = await self.forward(worker, local, scales)
+                scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
+                full = await self.forward(worker, local, **scaled)
                 if gradients is None:
                     # Parameters do not change until the update, so the first gather serves all micro-batches.
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
-                    objective = job.objective(step, micros, data_shard)
+                    objective = job.objective(step, micros, data_shard, counts_unlabeled=True)
                     gradients = await differentiate(worker, objective, full, {**buffers, **mutable_params})
                     packed = self.packed(gradients, worker)
                     gradients.release()
                     losses.append(gradients.loss())
                 del full
                 for _ in range(sum(one.extra_backward_passes for one in job.transforms)):
-                    await self.backward(worker, local, {}, memories, step, scales=scales)
+                    await self.backward(worker, local, {}, memories, step, **scaled)
                 last = micro == micros[-1]
                 gradient_shards, new_memories = await self.backward(
-                    worker, local, packed if last else {}, memories, step, scales=scales
+                    worker, local, packed if last else {}, memories, step, **scaled
                 )
                 memories = {**memories, **new_memories}
                 reduced = {name: reduced[name] + x if name in reduced else x for name, x in gradient_shards.items()}

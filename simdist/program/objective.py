@@ -89,8 +89,7 @@ class Objective:
         trained: Names of the parameters that require gradients, or None for all.
         unreached: Trainable parameters that the loss must never depend on. They are treated as having no gradient.
         tracked_params: Parameters whose usage is tracked. If not empty, the loss becomes a vector: the loss itself,
-            then a 1 or 0 per parameter for whether it received a gradient on this worker, then the number of
-            micro-batches without labels.
+            then a 1 or 0 per parameter for whether it received a gradient on this worker.
         joins: Whether an engine may concatenate several workers' batches along dimension 0. The loss of the
             concatenated batch must equal the mean of the individual losses for any parameters, and must use no random
             numbers.
@@ -101,6 +100,7 @@ class Objective:
         differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
             ``run``.
         stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, for engines that stack workers, or None.
+        counts_unlabeled: Whether the vector of ``tracked_params`` ends with the number of micro-batches without labels.
     """
 
     run: ForwardFn
@@ -116,6 +116,7 @@ class Objective:
     around: Callable[[RngKey], AbstractContextManager[object]] = field(default=lambda draw: nullcontext())
     differentiate: ForwardBackwardFn | None = None
     stacked_loss: StackedLossFn | None = None
+    counts_unlabeled: bool = False
 
     def requires_grad(self, name: str) -> bool:
         """Return whether the parameter ``name`` requires a gradient."""

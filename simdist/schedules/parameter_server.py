@@ -57,7 +57,8 @@ class UnshardedPasses:
                 await self.simulate(worker, job.batch_costs.select(worker, step, micro, data_shard))
         params = {p.name: job.precision.computing(local[p.name]) for unit in job.task.units for p in unit.params}
         mutable = {name: params[name] for name in job.task.buffers() if name not in buffers}
-        return worker.ops.gradients(job.objective(step, self.micros, data_shard), params, buffers | mutable)
+        objective = job.objective(step, self.micros, data_shard, counts_unlabeled=True)
+        return worker.ops.gradients(objective, params, buffers | mutable)
 
 
 class ServerProgram(ReplicaProgram):

@@ -65,7 +65,11 @@ class RecordBatches:
         self._truncated: set[int] = set()
         chats = [record.example for record in self._records if isinstance(record.example, Conversation)]
         self.tokenizer: Any = open_tokenizer() if chats else None
-        if chats and self.tokenizer.chat_template is None and not all(chat.plain for chat in chats):
+        if (
+            self.tokenizer is not None
+            and self.tokenizer.chat_template is None
+            and not all(chat.plain for chat in chats)
+        ):
             self.tokenizer.chat_template = DEFAULT_TEMPLATE
             self.notes += ("the tokenizer has no chat template, so messages become lines of 'role: content'",)
         self._training, held_out = _split(records, validation_batches)

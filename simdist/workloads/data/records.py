@@ -127,8 +127,9 @@ def _starts_with_record(path: Path, format: str, field: str) -> bool:
         if is_columnar_file(path):
             return bool(_find_layout(list_columns(path), field))
         _, row = next(_iter_rows(path, format, field), ("", None))
-        keys = _find_layout(row, field) if isinstance(row, dict) else []
-        return len(keys) > 1 or any(isinstance(row[key], list) for key in keys)
+        if isinstance(row, dict):
+            keys = _find_layout(row, field)
+            return len(keys) > 1 or any(isinstance(row[key], list) for key in keys)
     return False
 
 
