@@ -77,11 +77,19 @@ _RECENT: dict[str, dict[str, Any]] = {
         "warmup_from": "zero",
     },
     "evaluation": {"swa": None},
+    "compute": {"groups": []},
     "mesh": {"stages": 1, "split_at": None},
     "wire": dict.fromkeys(("outer", "activations", "activation_grads")),
     "engine": {"deterministic": False, "lockstep": None},
 }
-_PARTITIONED_WORKLOADS = ("byte_gpt", "decoder", "digits", "module", "transformers")
+#: Such keys that are null, by section and the name or topology that it selects.
+_RECENT_BY_CHOICE = {
+    ("schedule", "diloco"): "membership",
+    **{("workload", name): "partition" for name in ("byte_gpt", "decoder", "digits")},
+    ("workload", "module"): "partition image_size lora metrics",
+    ("workload", "transformers"): "partition lora metrics",
+    ("network", "sites"): "site_sizes bandwidths uploads latencies server_bandwidths",
+}
 
 #: choice or section -> key -> (default of format 1, current default)
 _CHANGED_DEFAULTS: dict[str, dict[str, tuple[Any, Any]]] = {
@@ -119,12 +127,9 @@ def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
         section = upgraded.get(name) if name else upgraded
         if isinstance(section, dict):
             _fill(section, added)
-    schedule = upgraded.get("schedule")
-    if isinstance(schedule, dict) and _get_choice(schedule) == "diloco":
-        schedule.setdefault("membership", None)
-    workload = upgraded.get("workload")
-    if isinstance(workload, dict) and _get_choice(workload) in _PARTITIONED_WORKLOADS:
-        workload.setdefault("partition", None)
+    for (name, choice), keys in _RECENT_BY_CHOICE.items():
+        if isinstance(section := upgraded.get(name), dict) and _get_choice(section) == choice:
+            _fill(section, dict.fromkeys(keys.split()))
     for path in (("compression", "replicas"), ("schedule", "compression")):
         method = _lookup(upgraded, path)
         if isinstance(method, dict) and _get_choice(method) in ("demo", "sparseloco"):

@@ -85,7 +85,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
                 "optimizer={name: sgd, lr: 0.1}",
                 "overlap=fsdp",
             ],
-            ["overlap.policy: got 'fsdp'", "schedule", "expected 'none'"],
+            ["overlap.policy: got 'fsdp'", "schedule", "expected overlap.policy=none"],
         ),
         (
             [
@@ -95,7 +95,7 @@ LINK = {"bandwidth": "1Gbit/s", "latency": "1ms"}
                 "optimizer={name: sgd, lr: 0.1}",
                 "overlap=ddp",
             ],
-            ["overlap.policy: got 'ddp'", "schedule", "expected 'none'"],
+            ["overlap.policy: got 'ddp'", "schedule", "expected overlap.policy=none"],
         ),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) and "=" in value[0] else "",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from math import prod
 from typing import Any, cast
@@ -59,8 +60,9 @@ class FedSVD(FederatedSchedule):
         return super().kind(step), self.refreshes(step)
 
     def averages(self, axis: str, job: Job) -> Job:
-        task = _PartlyFrozenTask(job.task, find_factors(job.task, self.factors))
-        return super().averages(axis, replace(job, task=cast("Task", task)))
+        with suppress(InputError):  # :meth:`program` rejects a model without factors
+            job = replace(job, task=cast("Task", _PartlyFrozenTask(job.task, find_factors(job.task, self.factors))))
+        return super().averages(axis, job)
 
     def program(self, job: Job) -> FedSVDProgram:
         pairs = find_factors(job.task, self.factors)
