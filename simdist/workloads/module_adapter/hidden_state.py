@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import operator
 import sys
+import threading
 import types
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
@@ -23,7 +24,10 @@ from torch import Tensor, nn
 from simdist.workloads.rng import GENERATOR_TYPES, checksum, generator_checksum, global_generators
 
 #: Packages that are not searched: their objects hold no state that affects the loss, or are too large.
-_OPAQUE = sys.stdlib_module_names | {"torch", "numpy", "simdist", "transformers"}
+_OPAQUE = sys.stdlib_module_names | {
+    *("torch", "numpy", "simdist", "tqdm"),
+    *("transformers", "peft", "accelerate", "datasets", "huggingface_hub"),
+}
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic)
 #: For containers longer than this, only the length is recorded.
 _MAX_LENGTH = 10_000
@@ -87,7 +91,7 @@ class StateSnapshot:
             self.generators[where] = x
         elif isinstance(x, Mapping | list | tuple | set | frozenset | deque):
             yield from self._visit_container(where, x)
-        elif isinstance(x, types.ModuleType):
+        elif isinstance(x, types.ModuleType | threading.Thread):  # A thread changes with the clock, not with passes.
             return
         elif isinstance(x, partial):
             yield from ((where, part) for part in (x.func, x.args, x.keywords))
