@@ -3,7 +3,7 @@
     python scenarios/low_communication.py
 
 Each method trains once and is retimed at six bandwidths. The settings were tuned by low_communication_study.py, which
-trains for 240 steps on three seeds; docs/findings.md has its results.
+trains for 240 steps. So few tokens put local methods at a disadvantage; token_budget_study.py compares them fairly.
 """
 
 from typing import Any

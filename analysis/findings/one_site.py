@@ -10,7 +10,7 @@ from __future__ import annotations
 import pandas as pd
 
 from analysis.findings.recompute import HERE
-from scenarios import bandwidth_vs_convergence, low_communication, token_budget_study
+from scenarios import bandwidth_vs_convergence, token_budget_study
 from simdist import StudySettings, Sweep
 from simdist.runs.estimate.one_site_run import is_exact, plan_one_site
 from simdist.scenario.overrides import override
@@ -18,7 +18,6 @@ from simdist.scenario.overrides import override
 if __name__ == "__main__":
     studies: dict[str, Sweep | StudySettings] = {
         "large": bandwidth_vs_convergence.sweep(),
-        "low_communication": low_communication.sweep(),
         "token_budgets": token_budget_study.study(),
     }
     for study, sweep in studies.items():

@@ -38,7 +38,7 @@ def test_the_tables_are_those_of_the_csv_files(capsys: pytest.CaptureFixture[str
 
 
 def test_every_number_of_the_page_is_in_the_tables() -> None:
-    tables = TABLES + (ROOT / "analysis" / "findings" / "low_communication" / "tables.md").read_text(encoding="utf-8")
+    tables = TABLES + (ROOT / "analysis" / "findings" / "token_budgets" / "tables.md").read_text(encoding="utf-8")
     known = set(re.findall(r"\d+\.\d+", tables))
     said = re.sub(r"`[^`]*`|(\[[\d.]+\]|\])\([^)]*\)", "", PAGE)
     numbers = set(re.findall(r"\d+\.\d+", said))

@@ -136,7 +136,7 @@ def tabulate_tuning() -> str:
 def build_paragraphs() -> Iterator[str]:
     """Yield the contents of ``tables.md``."""
     yield "# Full tables of the token budget study"
-    yield "Printed by `python -m analysis.findings.token_budgets.tables` from the arms that have finished."
+    yield "Printed by `python -m analysis.findings.token_budgets.tables`."
     yield from ("## Final losses", tabulate_endings(), tabulate_budgets(), tabulate_tuning())
     yield from ("## Loss in equal time", "No method trains beyond the largest budget.", tabulate_losses_in_time())
     yield "A method that is below a target at the smallest budget gets that budget's time, which is an upper bound."
