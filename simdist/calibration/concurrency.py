@@ -1,4 +1,15 @@
-"""Detection of iperf processes that ran at the same time, whose rates add up."""
+"""Detection of iperf processes that ran at the same time, whose rates add up.
+
+Tests from one address to another on different ports are summed if any of these holds:
+
+- Their times overlap. Start times come from JSON, CSV, ``-V``, ``--timestamps`` or a launcher's timestamps. Tests that
+  start apart count with their rates during the overlap.
+- They have no start times and equally many streams, and each has its own label, such as a title from ``-T``.
+- Their lines interleave in one file.
+
+Other tests count as repeats. If they use different ports and have no start times, a note also gives their sum. Tests
+between different pairs of addresses are never summed.
+"""
 
 from __future__ import annotations
 

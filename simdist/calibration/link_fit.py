@@ -1,4 +1,10 @@
-"""Bandwidth and latency of one link, from iperf3 and ping."""
+"""Bandwidth and latency of one link, from iperf3 and ping.
+
+Each direction uses the receiver's goodput at its fastest number of streams. If one direction was tested with fewer
+streams, its rate per stream is compared with the other's. If it is within 20% or higher, and more streams gained more
+than that difference, the link is assumed to be symmetric and limited by the TCP window. For example, with 2.3 Gbit/s
+out on eight streams, single streams of 290 Mbit/s each way give 2.3 Gbit/s, but 290 out and 40 back give 40 Mbit/s.
+"""
 
 from __future__ import annotations
 

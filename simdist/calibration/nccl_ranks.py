@@ -1,4 +1,8 @@
-"""The servers and GPUs of an nccl-tests run, from its list of ranks."""
+"""The servers and GPUs of an nccl-tests run, from its list of ranks.
+
+Servers may print the same name, so a repeated device number starts another server. If all ranks of a name have one
+device number, a repeated bus address does.
+"""
 
 from __future__ import annotations
 

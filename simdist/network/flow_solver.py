@@ -3,6 +3,8 @@
 Loading numba and the compiled kernel takes longer than most simulations. A process therefore interprets the kernel
 until that has cost about as much, and then switches, also in the middle of a simulation. Both forms perform the same
 floating-point operations in the same order, so results do not depend on when it switches.
+
+Compiling takes several seconds the first time, and is cached beside the package or in ``NUMBA_CACHE_DIR``.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ process is disconnected: each connection is a new Ray job with new workers, and 
 
 Ray has no settings for some of this, so private Ray attributes are patched during startup. A Ray version that lacks
 an attribute keeps its default behavior, with a warning if that weakens the isolation.
+
+The instance is replaced if a run needs more CPU slots, if the working directory, an environment variable or the calling
+thread has changed, or if one of its processes has died.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The actors step their workers themselves and exchange tensors directly (see ``socket_transport.py``); the driver
 receives one result per step. Actors use one thread by default, and sums follow a fixed pairwise tree over all workers,
 so results are bitwise identical to those of the single-process ``inline`` engine for any number of actors.
+
+Actors do not use gloo, because its ports cannot be chosen for a firewall, and a blocked connection hangs until the
+process group's timeout.
 """
 
 from __future__ import annotations

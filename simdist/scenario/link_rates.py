@@ -181,7 +181,7 @@ def _explain_slowdown(scenario: S) -> str:
             "NCCL chooses ring or tree from the NIC rate and ignores link latency; set "
             "network.collectives=nccl(algorithm=tree) to fix the choice"
         )
-    return "traffic contends on other links, or a different collective algorithm is selected (docs/time.md)"
+    return "traffic contends on other links, or a different collective algorithm is selected (docs/time_details.md)"
 
 
 def _describe_plateau(scenario: S, duration: float, first: float, last: float, seconds: Callable[[S], float]) -> str:

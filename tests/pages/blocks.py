@@ -23,12 +23,13 @@ _RECORD = "command_not_found_handle() { printf '%s\\0' \"$@\" $'\\n' >&3; }\n"
 
 
 class Block(NamedTuple):
-    """A fenced code block with its location and language."""
+    """A fenced code block with its location, its language and the second-level heading above it."""
 
     page: str
     line: int
     language: str
     text: str
+    section: str = ""
 
     def __str__(self) -> str:
         return f"{self.page}:{self.line}"
@@ -37,7 +38,12 @@ class Block(NamedTuple):
 def blocks_of(page: str) -> list[Block]:
     """Return a page's code blocks in order."""
     text = (ROOT / page).read_text(encoding="utf-8")
-    return [Block(page, text.count("\n", 0, match.start()) + 1, *match.groups()) for match in _FENCED.finditer(text)]
+    blocks = []
+    for match in _FENCED.finditer(text):
+        above = text[: match.start()]
+        *_, section = "", *re.findall(r"(?m)^## (.*)", above)
+        blocks.append(Block(page, above.count("\n") + 1, match[1], match[2], section))
+    return blocks
 
 
 def inline_commands(page: str) -> list[str]:
@@ -47,6 +53,8 @@ def inline_commands(page: str) -> list[str]:
 
 
 BLOCKS = [block for page in PAGES for block in blocks_of(page)]
+#: These blocks need a model and depend on each other, so ``test_fine_tuning.py`` runs them as a whole.
+FINE_TUNING = [block for block in BLOCKS if block.section == "Fine-tune with LoRA"]
 
 
 def commands(block: Block) -> list[list[str]]:

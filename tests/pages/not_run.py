@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-#: This guide needs a model, and its blocks depend on each other, so ``test_fine_tuning.py`` runs it as a whole.
-FINE_TUNING = "docs/how_to/fine_tuning.md"
 #: Maps a command prefix to the reason for skipping it.
 NOT_RUN = {
     "make": "CI runs each by itself (.ci/run), or it takes an hour",
@@ -15,7 +13,6 @@ NOT_RUN = {
     "tensorboard": "serves until it is ended",
     "ray": "needs a cluster that listens; tests/ray submits to its own",
     "simdist run scenarios/quickstart.py --engine ray --ray-address": "needs that cluster",
-    "simdist sweep scenarios/quickstart.py --over optimizer.lr=0.01,0.02 --over seed=0,1 --ray-address": "likewise",
     "simdist plan scenarios/compression_at_scale.py": "plans thousands of workers for minutes",
     "simdist retime runs/compression_at_scale/": "prices these plans",
 }

@@ -31,8 +31,8 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.launch_settings import configure_launch
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
-from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
-from tests.pages.not_run import FINE_TUNING, NOT_RUN, reason
+from tests.pages.blocks import BLOCKS, FINE_TUNING, PAGES, ROOT, SHELLS, Block, commands, inline_commands
+from tests.pages.not_run import NOT_RUN, reason
 from tests.pages.workspace import CUT, SHOWN, key_of, populate
 
 KINDS = (*SHELLS, "python", "yaml", "text")
@@ -206,7 +206,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     [
         pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
-        if block.language == "python" and block.page != FINE_TUNING
+        if block.language == "python" and block not in FINE_TUNING
     ],
 )
 def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,4 +218,7 @@ def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monke
     monkeypatch.syspath_prepend(workspace)  # a codec is found again by its module
     sys.modules.pop("shown", None)  # an earlier block's module
     (workspace / "shown.py").write_text(f"from custom_model import *\n{re.sub(*CUT, block.text)}", encoding="utf-8")
-    assert runpy.run_path("shown.py", run_name="shown")["scenario"]().workers == 4
+    names = runpy.run_path("shown.py", run_name="shown")
+    assert names["scenario"]().workers == 4
+    if "def study(" in block.text:
+        assert names["study"]().methods

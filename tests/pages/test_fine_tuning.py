@@ -1,4 +1,4 @@
-"""The fine-tuning guide runs as written, shortened to two steps."""
+"""The manual's fine-tuning example runs as written, shortened to two steps."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import torch.nn.functional as F
 
 import simdist
 from simdist.workloads.hugging_face import save_byte_tokenizer
-from tests.pages.blocks import blocks_of, commands
-from tests.pages.not_run import FINE_TUNING
+from tests.pages.blocks import FINE_TUNING, commands
 from tests.pages.workspace import CUT
 from tests.runs.resumed_runs import call
 from tests.workloads.user_tuning import llama
@@ -29,7 +28,7 @@ def test_adapter_is_trained_on_ray_and_reloaded_with_peft(call, tmp_path, name, 
     torch.manual_seed(0)
     llama().save_pretrained(tmp_path / "tiny")
     save_byte_tokenizer(tmp_path / "tiny")
-    records, scenario, train, reload = blocks_of(FINE_TUNING)
+    records, scenario, train, reload = FINE_TUNING
     exec(records.text, {})
     (tmp_path / "orders.py").write_text(re.sub(*CUT, scenario.text).replace(PUBLISHED, name))
     [(_, *arguments)] = commands(train)

@@ -1,4 +1,4 @@
-"""Run each guide's commands in order, and check the output quoted in the README.
+"""Run each guide's commands in order, and check the output quoted in the README and the planning guide.
 
 Scenarios are shortened to two steps (``workspace.py``), except for the README. ``not_run.py`` lists skipped commands.
 """
@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from simdist.runs.estimate.site_specs import parse_cluster
-from tests.pages.blocks import BLOCKS, ROOT, SHELLS, Block, blocks_of, commands
-from tests.pages.not_run import FINE_TUNING, reason
+from tests.pages.blocks import BLOCKS, FINE_TUNING, ROOT, SHELLS, Block, blocks_of, commands
+from tests.pages.not_run import reason
 from tests.pages.workspace import SHOWN, key_of, populate
 from tests.runs.resumed_runs import Call, call
 from tests.warm_python import WarmPython
@@ -25,6 +25,8 @@ __all__ = ["call"]  # a fixture
 pytestmark = pytest.mark.slow
 #: a guide's blocks use what earlier ones made
 GUIDES = sorted({block.page for block in BLOCKS if block.language in SHELLS and block.page.startswith("docs/")})
+#: its blocks are independent, and have their own test
+PLANNING = "docs/plan.md"
 #: bytes and simulated seconds, the same on every processor; losses, and what follows from them, have no unit or a blank
 _EXACT = re.compile(r"\b[\d.]+(?:[kMGT]?B|[mun]?s)\b")
 
@@ -49,14 +51,27 @@ def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
     return run
 
 
-# These pages run whole studies, rankings or measurements, which other tests run at a smaller size.
-@pytest.mark.exhaustive(keep=["^(?!docs/(findings|studies|plan_cluster|costs|scenarios))"])
-@pytest.mark.parametrize("page", [page for page in GUIDES if page != FINE_TUNING])
+# These pages run whole studies or measurements, which other tests run at a smaller size.
+@pytest.mark.exhaustive(keep=["^(?!docs/(findings|costs|scenarios))"])
+@pytest.mark.parametrize("page", [page for page in GUIDES if page != PLANNING])
 def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_path: Path) -> None:
     populate(tmp_path, page)
     for block in blocks_of(page):
-        if block.language in SHELLS:
+        if block.language in SHELLS and block not in FINE_TUNING:
             run(block)
+
+
+@pytest.mark.parametrize(
+    "block", [block for block in blocks_of(PLANNING) if block.language in SHELLS], ids=lambda block: block.section
+)
+def test_planning_guide_quotes_the_printed_lines(
+    block: Block, run: Callable[[Block], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "120")
+    printed = " ".join(run(block).split())
+    quoted = [" ".join(line.split()) for line in block.text.splitlines()[1:]]
+    assert quoted
+    assert [line for line in quoted if line != "..." and line not in printed] == [], printed
 
 
 @pytest.mark.parametrize("block", [block for block in BLOCKS if block.language == "yaml"], ids=str)

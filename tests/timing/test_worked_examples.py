@@ -1,4 +1,4 @@
-"""The worked examples in docs/time.md match the code to 1e-12."""
+"""The worked examples in docs/time_details.md match the code to 1e-12."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simdist.scenario import NETWORK
 from simdist.timing.step_time import StepSimulator
 from tests.timing.compute_models import model_with_speeds
 
-PAGE = Path(__file__).parents[2] / "docs" / "time.md"
+PAGE = Path(__file__).parents[2] / "docs" / "time_details.md"
 ROW = re.compile(r"^\| `(\{.*?\})` \| (\d+) \| (\w+) (\d+) \| (.*?) \| ([\d.]+) \|$", re.MULTILINE)
 CASES = ROW.findall(PAGE.read_text("utf-8"))
 

@@ -85,6 +85,11 @@ class Collectives(Settings, ABC):
 class Plan(Collectives):
     """Base class of collective algorithms, which define the messages of each collective and hold no state.
 
+    An algorithm affects bytes and time, never values. ``phases`` returns the messages to simulate, and ``sent`` each
+    rank's bytes for the ledger. The two must agree, and both must handle ``all_reduce``, ``all_gather``,
+    ``reduce_scatter``, ``all_to_all`` and ``broadcast``. Select a subclass with ``network.collectives=FILE.py:Name``;
+    ``OneShot`` in ``scenarios/custom_topology.py`` is an example.
+
     Attributes:
         name: the value recorded in the ``plan`` column of the run's communication log (the ledger).
     """

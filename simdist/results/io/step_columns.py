@@ -28,6 +28,7 @@ COLUMNS = {
     "val_loss": StepColumn("val/loss", "column"),
     # mean of the replicas' individual losses if evaluation.of is "both"; else null
     "val_loss_each": StepColumn("val/loss_each"),
+    # sqrt(mean_i ||x_i - mean||^2) / ||mean|| of the replicas' parameters in evaluated steps, if they can differ
     "replica_drift": StepColumn("train/replica_drift"),
     "lr": StepColumn("train/lr", "column"),
     # norm of the mean gradient before clipping (clip_grad_scope "replica": mean of the replicas' norms); null
@@ -42,6 +43,8 @@ COLUMNS = {
     "detection_f1": StepColumn("detection/f1"),
     "simulated_seconds": StepColumn("time/simulated_seconds", "every row"),
     "compute_seconds": StepColumn("time/compute_seconds", "every row"),
+    # the rest of the step; if workers drift apart and a step is shorter than its mean compute time, this is zero and
+    # later steps absorb the difference
     "exposed_comm_seconds": StepColumn("time/exposed_comm_seconds", "every row"),
     "hidden_comm_seconds": StepColumn("time/hidden_comm_seconds"),
     "sent_bytes_total": StepColumn("sent/bytes_total", "every row", "int64"),

@@ -5,6 +5,9 @@ modeled as extra compute work: a fraction of the collective's duration, which be
 and delays the passes that run meanwhile. It costs nothing if no pass is running. NCCL opens as many channels as the
 network can saturate, and each occupies a multiprocessor, so the fraction is proportional to the network's peak
 throughput.
+
+One log shows 24 channels within an A100 server, and two over one 200 Gbit/s NIC (tomaslaz/scale-ops at 78d9067449ff,
+``_posts/2025-03-14-net_2.md``). docs/time_details.md lists the measurements behind the fraction.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def test_units_are_cut_where_pytorch_cuts_them(units: list[list[int]], first: in
 
 
 def test_a_bucket_leaves_in_the_middle_of_a_unit() -> None:
-    """The example of docs/time.md: a pass of 4 s whose two gradients, of 2 s each, are complete after 2 s and 4 s."""
+    """A pass of 4 s whose two gradients, of 2 s each, are complete after 2 s and 4 s."""
     step = (backward("a", 4), reduction("a", [GradientReadiness(500, 0.5), GradientReadiness(500, 1.0)]))
     timing = hand_pricer(HALF_AND_HALF, (2, 1)).simulate(step)
     assert spans(timing) == {"backward a": (0, 4), "all_reduce a": (2, 6)}

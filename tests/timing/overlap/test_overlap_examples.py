@@ -1,4 +1,4 @@
-"""Worked FSDP and DDP overlap examples from docs/time.md, and PyTorch's bucket boundaries."""
+"""Worked FSDP and DDP overlap examples, and PyTorch's bucket boundaries."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_more_prefetch_may_be_slower() -> None:
 
 
 def test_the_timeline_of_ddp_by_hand() -> None:
-    """The example of docs/time.md: four passes of 1 s, gradients of 1000 bytes each, that is 1 s; buckets 1000, 2000.
+    """Four passes of 1 s, gradients of 1000 bytes each, that is 1 s; buckets 1000, 2000.
 
     The first unit fills the first bucket, two more the second one, and the last bucket holds what is left:
     reductions [1, 2], [3, 5] and [5, 6], where no overlap takes 8 s.
