@@ -61,6 +61,8 @@ def test_the_commands_of_a_page_run(page: str, run: Callable[[Block], str], tmp_
             run(block)
 
 
+# A ranking takes up to a minute, so CI runs only the first.
+@pytest.mark.exhaustive(keep=["^Two equal sites", "^Find out"])
 @pytest.mark.parametrize(
     "block", [block for block in blocks_of(PLANNING) if block.language in SHELLS], ids=lambda block: block.section
 )
