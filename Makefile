@@ -104,7 +104,7 @@ docs: $(STAMP) ## build the documentation in build/site and check its links
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --config-file docs/mkdocs.yml
 	@echo "To browse it with search: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-reference: $(STAMP) ## regenerate docs/reference.md, docs/combinations.md and the `simdist list` catalog
+reference: $(STAMP) ## regenerate the reference pages in docs/ and the `simdist list` catalog
 	$(BIN)/python -m simdist.commands.reference docs/reference.md
 
 lint: $(STAMP) ## check style, formatting and types

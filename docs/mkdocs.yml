@@ -19,6 +19,7 @@ plugins:
           paths: [..]
           options:
             docstring_style: google
+            extensions: [sphinx_roles.py]
             docstring_options: {warnings: false}  # one line may describe several arguments
             show_root_heading: true
             show_root_full_path: false

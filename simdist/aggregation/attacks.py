@@ -100,6 +100,8 @@ attacks: Registry[type[Attack]] = Registry("attack")
 class SignFlip(Attack):
     """Sign flip: attackers submit their gradient times ``-scale``.
 
+    Checked against: Its definition only (``tests/aggregation/test_attacks.py``).
+
     Attributes:
         scale: factor on the negated gradient.
     """
@@ -114,6 +116,8 @@ class SignFlip(Attack):
 @attacks.register("noise")
 class NoiseAttack(Attack):
     """Noise: attackers submit Gaussian noise instead of their gradient.
+
+    Checked against: Its definition only (``tests/aggregation/test_attacks.py``).
 
     Attributes:
         scale: standard deviation of the noise, relative to the RMS of the gradient that it replaces in each FSDP unit.
@@ -131,6 +135,8 @@ class NoiseAttack(Attack):
 @attacks.register("inner_product")
 class InnerProductAttack(Attack):
     """Inner product manipulation: attackers submit ``-scale`` times the honest mean gradient (arXiv 1903.03936).
+
+    Checked against: Its definition only (``tests/aggregation/test_attacks.py``).
 
     Attributes:
         scale: epsilon in the paper ("Fall of Empires"). Values from 0.1 to 1 are hard to detect; larger ones stand out.
@@ -150,6 +156,8 @@ class ALittleIsEnough(Attack):
     """A Little Is Enough (ALIE): attackers submit the honest mean minus z standard deviations (arXiv 1902.06156).
 
     The mean and standard deviation are computed elementwise over the honest workers.
+
+    Checked against: Its definition only (``tests/aggregation/test_attacks.py``).
 
     Attributes:
         z: shift in standard deviations. Null uses the paper's formula: the largest shift at which the attackers and the

@@ -15,10 +15,17 @@ class CentredClipping(FullGradientAggregator):
     """Centered clipping: averages gradients after clipping their distance to the last aggregate (arXiv 2012.10333).
 
     ``v <- v + mean (x_i - v) min(1, radius / |x_i - v|)``, where x_i is rank i's gradient and the aggregate v starts
-    from the previous step's (initially zero).
+    from the previous step's (initially zero). One of n ranks can move it by at most ``radius / n`` per iteration.
 
-    With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
-    all-reduces n scalars over the shards.
+    It compares whole gradients after the backward pass, and works only under ``compression.replicas``.
+
+    Bytes: With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each
+    iteration also all-reduces n scalars over the shards.
+
+    Deviations: byzfl defaults to a radius of 100 and one iteration.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
 
     Attributes:
         radius: clipping radius tau, in the units of the gradient.

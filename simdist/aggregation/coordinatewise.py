@@ -58,8 +58,11 @@ def compute_trimmed_mean(ordered: Tensor, wrong: int) -> Tensor:
 class Median(CoordinatewiseAggregator):
     """Coordinate-wise median: tolerates corrupted gradients from fewer than half of the ranks (arXiv 1803.01498).
 
-    With n ranks and d elements of b bytes, each worker sends ``2 (n-1)/n d b`` bytes over replicas, like an all-reduce,
-    or half of that over shards.
+    Bytes: With n ranks and d elements of b bytes, each worker sends ``2 (n-1)/n d b`` bytes over replicas, like an
+    all-reduce, or half of that over shards.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
     """
 
     name: str = "median"
@@ -76,7 +79,11 @@ class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Coordinate-wise trimmed mean: drops the f smallest and f largest values of each element (arXiv 1803.01498).
 
     Tolerates ``f < n/2`` faulty ranks out of n (f is the ``faulty`` setting); at the maximum f it equals the median.
-    Sends the same bytes as ``median``.
+
+    Bytes: As ``median``.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
     """
 
     name: str = "trimmed_mean"
@@ -93,8 +100,12 @@ class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
 class MeanAroundMedian(BoundedFaultAggregator, CoordinatewiseAggregator):
     """Mean around the median (Meamed): averages the n - f values nearest to the median (arXiv 1802.10116).
 
-    Applied per element. Tolerates ``f < n/2`` faulty ranks out of n (f is the ``faulty`` setting). Sends the same bytes
-    as ``median``.
+    Applied per element. Tolerates ``f < n/2`` faulty ranks out of n (f is the ``faulty`` setting).
+
+    Bytes: As ``median``.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
     """
 
     name: str = "mean_around_median"

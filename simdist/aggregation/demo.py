@@ -32,8 +32,14 @@ class DeMo(Compression):
     implementation steps along its sign; use optimizer ``signum`` with momentum 0 for that.
 
     Chunks are a x b, with a and b the largest divisors of the two sides up to ``chunk`` (see :class:`BlockPartition`).
-    Of a shard with d elements, ``kept = ceil(d k / chunk^2)`` coefficients are sent, or ``ceil(d k / chunk)`` for a
-    vector, and at most d. With n ranks, each worker sends ``(n - 1) kept (index bytes + value bytes)`` bytes.
+
+    Bytes: Of a shard with d elements, ``kept = ceil(d k / chunk^2)`` coefficients are sent, or ``ceil(d k / chunk)``
+    for a vector, and at most d. With n ranks, each worker sends ``(n - 1) kept (index bytes + value bytes)`` bytes.
+
+    Deviations: Small chunks are pooled (docs/catalogue.md#density-on-shards). Unless a tensor's sides are multiples of
+    ``chunk``, matching the reference needs ``pool_blocks: false``.
+
+    Checked against: Recorded outputs of bloc97/DeMo cab4606 (``tests/aggregation/test_references.py``).
 
     Attributes:
         decay: decay rate of the momentum.

@@ -40,8 +40,12 @@ class EF21(Compression):
     ``c_i = C(v_i - g_i)`` and updates ``g_i += c_i``. The optimizer receives ``g += mean c_i``, which always equals the
     mean of the g_i. Plain EF21 (eta 1) stalls on noisy gradients; ``eta`` below 1 gives EF21-SGDM.
 
-    If the codec's collective sends the mean back, it does so in the run's dtype, because rounding it again would
-    permanently separate g from the mean of the g_i. As for error feedback, the codec should be a contraction.
+    As for error feedback, the codec should be a contraction.
+
+    Bytes: Those of ``codec``. If its collective sends the mean back, it does so in the run's dtype, because rounding it
+    again would permanently separate g from the mean of the g_i.
+
+    Checked against: A dense implementation (``tests/aggregation/test_dense_references.py``).
 
     Attributes:
         codec: compressor C; see ``error_feedback`` for the collective that each codec uses.

@@ -41,6 +41,10 @@ class ErrorFeedback(Compression):
     The codec should be a contraction. Codecs that scale values up to be unbiased (``randk(rescale=True)``) would make
     the residual grow without bound and are rejected.
 
+    Bytes: Those of ``codec``; the residual is never sent.
+
+    Checked against: A dense implementation (``tests/aggregation/test_dense_references.py``).
+
     Attributes:
         codec: compressor C. Linear codecs (casts, ``randk``) are all-reduced. ``gather`` codecs (``topk``) are
             all-gathered, ``(n - 1) s`` bytes for n ranks and s bytes per message. ``two_shot`` codecs (``sign``,

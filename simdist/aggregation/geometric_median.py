@@ -17,8 +17,13 @@ class GeometricMedian(FullGradientAggregator):
     Runs smoothed Weiszfeld iterations on the ranks' gradients x_i, from z = 0: ``z <- sum w_i x_i / sum w_i`` with
     ``w_i = 1 / max(smoothing, |z - x_i|)``. Tolerates corrupted gradients from fewer than half of the ranks.
 
-    With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each iteration also
-    all-reduces n scalars over the shards.
+    It compares whole gradients after the backward pass, and works only under ``compression.replicas``.
+
+    Bytes: With n ranks and d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, each
+    iteration also all-reduces n scalars over the shards.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
 
     Attributes:
         iterations: number of Weiszfeld iterations.

@@ -15,8 +15,17 @@ from simdist.settings import PositiveInt
 class Krum(BoundedFaultAggregator, FullGradientAggregator):
     """Krum: selects the gradient closest to its n - f - 2 nearest neighbors in squared distance (arXiv 1703.02757).
 
-    Requires ``n >= 2f + 3`` for n ranks, f of them faulty. With d elements of b bytes, each worker sends ``(n - 1) d
-    b`` bytes. With F shards, n^2 scalars are also all-reduced over the shards.
+    Requires ``n >= 2f + 3`` for n ranks, f of them faulty.
+
+    It compares whole gradients after the backward pass, and works only under ``compression.replicas``.
+
+    Bytes: With d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, n^2 scalars are also
+    all-reduced over the shards.
+
+    Deviations: None from the paper; byzfl sums one more distance.
+
+    Checked against: A dense implementation that matches recorded outputs of byzfl 0.0.11
+    (``tests/aggregation/test_robust.py``).
 
     Attributes:
         best: number of best-scoring gradients to average, at most ``n - f``. Values above 1 give Multi-Krum.

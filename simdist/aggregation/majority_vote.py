@@ -41,9 +41,11 @@ class MajorityVote(Compression):
     ``sgd`` gives Signum. One bit has no third value, so ties, zeros and NaNs all count as +1. A worker with non-finite
     gradients is therefore outvoted, and only its loss shows the problem.
 
-    With n ranks and d elements, each worker sends ``2 (n-1)/n d/8`` bytes over replicas, or half of that over shards,
-    where it needs the votes for its own rows only. If enabled on both axes, shards vote first and replicas vote on the
-    results.
+    Bytes: With n ranks and d elements, each worker sends ``2 (n-1)/n d/8`` bytes over replicas, or half of that over
+    shards, where it needs the votes for its own rows only. If enabled on both axes, shards vote first and replicas vote
+    on the results.
+
+    Checked against: A dense implementation (``tests/aggregation/test_dense_references.py``).
 
     Attributes:
         beta: decay rate of each worker's momentum.

@@ -38,8 +38,14 @@ class NearestNeighborMixing(BoundedFaultAggregator, FullGradientAggregator):
     """Nearest-neighbor mixing (NNM) before a robust aggregator, for heterogeneous data (arXiv 2302.01772).
 
     Each of the n gradients is replaced by the mean of the n - f nearest ones, itself included, and ``rule`` combines
-    the results. Requires ``f < n/2``, and that ``rule`` tolerates f. With d elements of b bytes, each worker sends
-    ``(n - 1) d b`` bytes. With F shards, n^2 scalars are also all-reduced over the shards, besides those of ``rule``.
+    the results. Requires ``f < n/2``, and that ``rule`` tolerates f.
+
+    It compares whole gradients after the backward pass, and works only under ``compression.replicas``.
+
+    Bytes: With d elements of b bytes, each worker sends ``(n - 1) d b`` bytes. With F shards, n^2 scalars are also
+    all-reduced over the shards, besides those of ``rule``.
+
+    Checked against: Recorded outputs of byzfl 0.0.11 (``tests/aggregation/test_nearest_neighbor_mixing.py``).
 
     Attributes:
         rule: the robust aggregator of the mixed gradients. It shares ``faulty`` unless both are set.

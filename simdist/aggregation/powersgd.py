@@ -41,14 +41,22 @@ class PowerSGD(Compression):
 
     For the gradient G and residual e: ``D = G + e``; ``P = orth(mean D Q)``; ``Q = mean D^T P``; ``e = D - P Q^T``. The
     optimizer receives ``P Q^T``. D is this worker's rows as an m x n matrix, with all dimensions after the first
-    flattened. On a ring of w ranks, each worker sends ``2 (w - 1)/w (m + n) r b`` bytes, where b is the element size of
-    ``wire.factors``. Only the averaged factors are used, so all ranks get the same result, and e also captures any
-    rounding of the factors.
+    flattened.
+
+    Only the averaged factors are used, so all ranks get the same result, and e also captures any rounding of the
+    factors.
 
     Vectors are averaged normally, as are matrices that compress too little (``min_rate``) or are smaller than the rank.
 
-    Reducing over ``shards`` goes beyond the paper: P and Q of the full matrix are all-reduced instead of the
-    reduce-scatter. Each worker then keeps a full-size residual, which defeats the memory savings of sharding.
+    Bytes: On a ring of w ranks, each worker sends ``2 (w - 1)/w (m + n) r b`` bytes, where b is the element size of
+    ``wire.factors``.
+
+    Deviations: ``start`` and ``alternate`` differ from the public code as described below. Reducing over ``shards``
+    goes beyond the paper: P and Q of the full matrix are all-reduced instead of the reduce-scatter. Each worker then
+    keeps a full-size residual, which defeats the memory savings of sharding.
+
+    Checked against: PyTorch's DDP hook (``tests/aggregation/test_powersgd_hook.py``), and recorded outputs of
+    epfml/powersgd f07be92 (``tests/aggregation/test_references.py``).
 
     Attributes:
         rank: number of columns r of the factors.

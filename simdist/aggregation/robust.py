@@ -37,7 +37,7 @@ class RobustAggregator(Aggregation):
     Attributes:
         beta: decay rate of each worker's momentum, ``m <- beta m + (1 - beta) gradient``, which is aggregated instead
             of the gradient. Averaging over steps exposes attacks that hide in one step's noise (arXiv 2012.10333). 0
-            disables momentum.
+            disables momentum; with any other value, disable the optimizer's own.
     """
 
     beta: Fraction = 0.0

@@ -28,16 +28,22 @@ class SparseLoCo(Compression):
     The residual e accumulates the input G: ``e <- decay e + G``. The ``k`` largest elements of each block of e are
     encoded with :class:`simdist.codecs.sparseloco.SparseLoCo`, sent, and subtracted from e. Each element is averaged
     over the workers that sent it, where a value that decodes to exactly zero counts as not sent. Blocks are a x b, with
-    a and b the largest divisors of the two sides up to ``block`` (length a for vectors). Of a shard with d elements,
-    ``kept = ceil(d k / block^2)`` are selected, or ``ceil(d k / block)`` for a vector, and at most d. With n ranks,
-    each worker sends ``(n - 1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes for it.
+    a and b the largest divisors of the two sides up to ``block`` (length a for vectors).
 
     The paper uses this in an outer step: G is the parameter change over several local steps, and SGD with learning rate
     1 applies the result. If gradients are reduced at every step, G is the gradient and the optimizer's learning rate
     applies.
 
-    The decay and quantization bins follow the reference implementation tplr-ai/templar, and k lies between
-    tplr-y/CCLoco's 32 and templar's 128. Templar also clips workers to their median norm; CCLoco does not.
+    Bytes: Of a shard with d elements, ``kept = ceil(d k / block^2)`` are selected, or ``ceil(d k / block)`` for a
+    vector, and at most d. With n ranks, each worker sends ``(n - 1) (ceil(12 kept / 8) + ceil(2 kept / 8) + 24)`` bytes
+    for it.
+
+    Deviations: The decay and quantization bins follow the reference implementation tplr-ai/templar, and k lies between
+    tplr-y/CCLoco's 32 and templar's 128. Templar also clips workers to their median norm; CCLoco does not, and defaults
+    to a decay of 0.999 and 256 bins. Small blocks are pooled (docs/catalogue.md#density-on-shards). Unless a tensor's
+    sides are multiples of ``block``, matching either needs ``pool_blocks: false``.
+
+    Checked against: Recorded outputs of tplr-y/CCLoco 5bfce52 (``tests/aggregation/test_references.py``).
 
     Attributes:
         decay: decay rate of the residual e.

@@ -12,7 +12,14 @@ from simdist.codecs.codec import Cast, Noise, Payload, codecs
 
 @codecs.register("fp32")
 class Float32(Cast):
-    """Cast to float32: 4 bytes per element, lossless for float32 runs."""
+    """Cast to float32: 4 bytes per element, lossless for float32 runs.
+
+    Paper: None.
+
+    Bytes: 4 per element.
+
+    Checked against: The format's error bound (``tests/codecs/test_casts.py``).
+    """
 
     name: ClassVar[str] = "fp32"
     dtype: ClassVar[torch.dtype] = torch.float32
@@ -23,6 +30,12 @@ class BFloat16(Cast):
     """Cast to bfloat16: 2 bytes per element, 8 significant bits and the range of float32.
 
     Sums are accumulated in the run's dtype, or in bfloat16 if ``accumulate=wire`` is set.
+
+    Paper: None.
+
+    Bytes: 2 per element.
+
+    Checked against: The format's error bound (``tests/codecs/test_casts.py``).
     """
 
     name: ClassVar[str] = "bf16"
@@ -31,7 +44,14 @@ class BFloat16(Cast):
 
 @codecs.register("fp16")
 class Float16(Cast):
-    """Cast to float16: 2 bytes per element, 11 significant bits, saturating at +-65504 instead of overflowing."""
+    """Cast to float16: 2 bytes per element, 11 significant bits, saturating at +-65504 instead of overflowing.
+
+    Paper: None.
+
+    Bytes: 2 per element.
+
+    Checked against: The format's error bound (``tests/codecs/test_casts.py``).
+    """
 
     name: ClassVar[str] = "fp16"
     dtype: ClassVar[torch.dtype] = torch.float16
@@ -44,7 +64,14 @@ class Float16(Cast):
 
 @codecs.register("fp64")
 class Float64(Cast):
-    """Cast to float64: 8 bytes per element, lossless for float64 runs (for references and tests)."""
+    """Cast to float64: 8 bytes per element, lossless for float64 runs (for references and tests).
+
+    Paper: None.
+
+    Bytes: 8 per element.
+
+    Checked against: The format's error bound (``tests/codecs/test_casts.py``).
+    """
 
     name: ClassVar[str] = "fp64"
     dtype: ClassVar[torch.dtype] = torch.float64

@@ -30,8 +30,15 @@ class FedZipCodec(VariableLengthCodec):
     between its extremes. Every element arrives as its centroid, so pruned ones are only close to zero. With at most k
     distinct values, those are the centroids. A message with a NaN or an infinity arrives as NaN.
 
-    A message of d elements takes ``1 + 4 k + ceil((k ceil(log2(d + 1)) + b) / 8)`` bytes: the choice of code, the k
-    centroids in float32, the size of each cluster, and b bits that assign the elements to clusters.
+    Bytes: A message of d elements takes ``1 + 4 k + ceil((k ceil(log2(d + 1)) + b) / 8)`` bytes: the choice of code,
+    the k centroids in float32, the size of each cluster, and b bits that assign the elements to clusters. See
+    docs/collectives.md#variable-length-payloads.
+
+    Deviations: The defaults are those of malekijoo/FedZip, which only estimates sizes; simdist encodes the message and
+    counts all headers. The codec prunes every message, whereas the schedule ``fedzip`` spares biases.
+
+    Checked against: Plain pruning and k-means, and the length of zlib's Huffman code
+    (``tests/codecs/test_variable_length.py``).
 
     Attributes:
         fraction: Fraction z of the elements that pruning keeps, rounded up.

@@ -29,8 +29,13 @@ _LARGEST, _SIGN_BIT = 64, 8
 class Float4(Codec):
     """FP4 e3m0: a sign and one of 7 powers of two or zero, in half a byte per element (arXiv 2501.18512).
 
-    A message of ``length`` elements takes ``ceil(length / 2) + 4 ceil(length / bucket)`` bytes. The scaling and the
-    rounding are our choices. A bucket that contains a NaN or an infinity decodes to NaN.
+    A bucket that contains a NaN or an infinity decodes to NaN.
+
+    Bytes: A message of ``length`` elements takes ``ceil(length / 2) + 4 ceil(length / bucket)`` bytes.
+
+    Deviations: The scaling and the rounding are our choices.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
 
     Attributes:
         bucket: Number of elements that share a float32 scale, which makes their largest magnitude the largest value.

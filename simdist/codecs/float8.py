@@ -71,7 +71,12 @@ class Float8(Codec, ABC):
 
 @codecs.register("fp8_e4m3")
 class Float8E4M3(Float8):
-    """FP8 e4m3: 1 byte per element, 4 significant bits and a dynamic range of 2^18 (arXiv 2209.05433)."""
+    """FP8 e4m3: 1 byte per element, 4 significant bits and a dynamic range of 2^18 (arXiv 2209.05433).
+
+    Bytes: ``d + 4 ceil(d / block)`` for d elements.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
+    """
 
     name: ClassVar[str] = "fp8_e4m3"
     dtype: ClassVar[torch.dtype] = torch.float8_e4m3fn
@@ -79,7 +84,12 @@ class Float8E4M3(Float8):
 
 @codecs.register("fp8_e5m2")
 class Float8E5M2(Float8):
-    """FP8 e5m2: 1 byte per element, 3 significant bits and a dynamic range of 2^32 (arXiv 2209.05433)."""
+    """FP8 e5m2: 1 byte per element, 3 significant bits and a dynamic range of 2^32 (arXiv 2209.05433).
+
+    Bytes: ``d + 4 ceil(d / block)`` for d elements.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
+    """
 
     name: ClassVar[str] = "fp8_e5m2"
     dtype: ClassVar[torch.dtype] = torch.float8_e5m2

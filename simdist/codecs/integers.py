@@ -80,7 +80,12 @@ class IntegerCodec(Codec, ABC):
 
 @codecs.register("int8")
 class Int8(IntegerCodec):
-    """8-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
+    """8-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132).
+
+    Bytes: ``d + 4 ceil(d / bucket)`` for d elements, with fp32 scales.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
+    """
 
     name: ClassVar[str] = "int8"
     bits: ClassVar[int] = 8
@@ -88,7 +93,12 @@ class Int8(IntegerCodec):
 
 @codecs.register("int4")
 class Int4(IntegerCodec):
-    """4-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132)."""
+    """4-bit integers with unbiased stochastic rounding and a scale per 1024 elements (QSGD style, arXiv 1610.02132).
+
+    Bytes: ``ceil(d / 2) + 4 ceil(d / bucket)`` for d elements, with fp32 scales.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
+    """
 
     name: ClassVar[str] = "int4"
     bits: ClassVar[int] = 4
@@ -96,7 +106,12 @@ class Int4(IntegerCodec):
 
 @codecs.register("int16")
 class Int16(IntegerCodec):
-    """16-bit integers with a scale per 1024 elements: a nearly lossless variant of int8 (arXiv 1610.02132)."""
+    """16-bit integers with a scale per 1024 elements: a nearly lossless variant of int8 (arXiv 1610.02132).
+
+    Bytes: ``2 d + 4 ceil(d / bucket)`` for d elements, with fp32 scales.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
+    """
 
     name: ClassVar[str] = "int16"
     bits: ClassVar[int] = 16

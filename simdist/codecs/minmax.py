@@ -19,9 +19,12 @@ from simdist.settings import PositiveInt
 class MinMax(Codec):
     """Evenly spaced levels from each bucket's minimum to its maximum, 2 bits by default (arXiv 2505.23725).
 
-    Each element is rounded to the nearest level, which is biased, so use error feedback. A message of ``length``
-    elements takes ``ceil(length bits / 8) + 8 ceil(length / bucket)`` bytes. A bucket that contains a NaN or an
-    infinity decodes to NaN.
+    Each element is rounded to the nearest level, which is biased, so use error feedback. A bucket that contains a NaN
+    or an infinity decodes to NaN.
+
+    Bytes: ``ceil(d bits / 8) + 8 ceil(d / bucket)`` for d elements.
+
+    Checked against: Recorded outputs of facebookresearch/MuLoCo 475bbf4 (``tests/codecs/test_quantizers.py``).
 
     Attributes:
         bits: Bits per element.

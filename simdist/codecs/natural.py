@@ -21,11 +21,14 @@ _DIVERGED = torch.iinfo(torch.int16).max
 class Natural(Codec):
     """Natural compression: unbiased rounding to a signed power of two, 1 byte per element (arXiv 1905.10988).
 
-    A message of ``length`` elements takes ``length + 2`` bytes. The paper sends 9 bits per float32, the sign and the
-    exponent. Here one byte stores the sign and one of 127 powers of two. The largest is the first power above the
-    message's maximum magnitude, and its exponent is sent in 2 bytes. The smallest is 2^126 times smaller; elements
-    below it are rounded to it or to zero, still without bias. A message that contains a NaN or an infinity decodes to
-    NaN.
+    Bytes: ``d + 2`` for d elements.
+
+    Deviations: The paper sends 9 bits per float32, the sign and the exponent. Here one byte stores the sign and one of
+    127 powers of two. The largest is the first power above the message's maximum magnitude, and its exponent is sent in
+    2 bytes. The smallest is 2^126 times smaller; elements below it are rounded to it or to zero, still without bias. A
+    message that contains a NaN or an infinity decodes to NaN.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
 
     Attributes:
         rounding: ``stochastic`` picks one of the two adjacent powers, with a variance of at most x^2 / 8. ``nearest``

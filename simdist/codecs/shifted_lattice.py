@@ -35,15 +35,19 @@ class ShiftedLattice(Codec):
 
     An element x decodes to ``s (round(x / s - u) + u)``, where ``s = max|x| / (2^(bits-1) - 1)`` and u is uniform in
     [-1/2, 1/2), both per bucket. The receiver regenerates u from the shared seed. The result is unbiased over u, with
-    an error of at most s / 2. A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket)
-    b_scale`` bytes, with b_scale bytes per scale.
+    an error of at most s / 2.
 
     This codec is intended for parameter all-gathers (``wire.params``): repeated gathers in a step use the same u and
     give the same weights. Zeros in a nonzero bucket decode to ``s u``, so do not use it where zero padding enters a
-    computation.
+    computation. The full method is ``wire: {params: qsdp, grads: int8, vectors: fp32}``.
 
-    Only the random shift is confirmed by the paper's abstract. The scale, bucket size, bit width and the rest of the
-    formula have not been checked against the paper.
+    Bytes: A message of ``length`` elements takes ``ceil(length bits / 8) + ceil(length / bucket) b_scale`` bytes, with
+    b_scale bytes per scale.
+
+    Deviations: Only the random shift is confirmed, by the paper's abstract; the authors' IST-DASLab/torch_cgx fa9116c
+    lacks it. The scale, bucket size, bit width and the rest of the formula have not been checked against the paper.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
 
     Attributes:
         bits: Bits per element, from 2 to 16.

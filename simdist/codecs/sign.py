@@ -17,11 +17,15 @@ from simdist.compute_types import CodingCost
 class Sign(Codec):
     """Scaled sign: 1 bit per element times the mean magnitude; use with error feedback (arXiv 1901.09847).
 
-    This is the compressor of EF-signSGD. A message x of d elements takes ``ceil(d / 8) + 4`` bytes. ``sign(0)`` is +1,
-    and an all-zero message has scale 0. The squared error is ``||x||^2 - ||x||_1^2 / d``.
+    This is the compressor of EF-signSGD. ``sign(0)`` is +1, and an all-zero message has scale 0. For a message x of d
+    elements, the squared error is ``||x||^2 - ||x||_1^2 / d``.
 
     A reduction sends one slice of the message to each rank. Without error feedback, each slice has its own scale. With
     error feedback, all slices that a worker sends share one scale, and the padding of the last slice counts toward d.
+
+    Bytes: ``ceil(d / 8) + 4`` per message.
+
+    Checked against: Its definition only (``tests/codecs/test_quantizers.py``).
 
     Attributes:
         norm: ``l1`` scales by ``||x||_1 / d``. ``l2`` scales by ``||x||_2 / sqrt(d)``, as in 1-bit Adam (arXiv

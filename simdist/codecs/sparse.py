@@ -64,10 +64,13 @@ class SparseCodec(Codec, ABC):
 class TopK(SparseCodec):
     """Top-k by magnitude (1% by default), sent with indices; use with error feedback (arXiv 1809.07599, 1901.09847).
 
-    Each of the ``kept`` elements takes the bytes of its value plus 4 (int32) or 8 (int64) for its index. Packed indices
-    take ``ceil(kept ceil(log2 chunk) / 8)`` bytes in total. Ties go to the lowest index, so all execution engines
-    select the same elements. Up to rounding of the values, keeping k of the d elements of x leaves a squared error of
-    at most ``(1 - k/d) ||x||^2``.
+    Ties go to the lowest index, so all execution engines select the same elements. Up to rounding of the values,
+    keeping k of the d elements of x leaves a squared error of at most ``(1 - k/d) ||x||^2``.
+
+    Bytes: Each of the ``kept`` elements takes the bytes of its value plus 4 (int32) or 8 (int64) for its index. Packed
+    indices take ``ceil(kept ceil(log2 chunk) / 8)`` bytes in total.
+
+    Checked against: Its definition only (``tests/codecs/test_sparse.py``).
 
     Attributes:
         chunk: Select independently within each chunk of this many elements; ``k`` and the indices are then per chunk.
@@ -118,6 +121,10 @@ class RandomK(SparseCodec):
     The payload is the k values kept from the d elements of a message x. The codec is linear, so all-reduce and
     reduce-scatter treat the payload as a dense tensor. Indices are redrawn for every message in every step. A message
     that contains a NaN or an infinity anywhere is sent as NaN, so that divergence stays visible.
+
+    Bytes: k elements in the dtype ``values``.
+
+    Checked against: Its definition only (``tests/codecs/test_sparse.py``).
 
     Attributes:
         rescale: Multiply by d/k to make the codec unbiased. The default, False, suits error feedback and gives an

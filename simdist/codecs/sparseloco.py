@@ -36,14 +36,16 @@ class SparseLoCo(Codec):
     This is only the codec. For the full method, with 64 x 64 blocks, error feedback and averaging over senders, use the
     gradient compression of the same name. Here a chunk is a run of consecutive elements, regardless of tensor shape.
 
-    A message with ``kept`` selected elements takes ``ceil(12 kept / 8) + ceil(2 kept / 8) + 24`` bytes. The last 24 are
-    six fp32 values: the mean, the scale and the means of the four bins. All kept values v of a message are quantized
-    together, with ``scale = 6 std / 4`` (sample standard deviation) and ``code = clamp(round((v - mean) / scale + 2),
-    0, 3)``. A code decodes to ``mean`` plus the mean of its bin. The scale is not needed for decoding but is part of
-    the format.
-
     A shorter last chunk keeps the same fraction, rounded up. Without the 2-bit quantization, this codec is ``topk(k=64,
     chunk=4096, index=packed, values=bf16)``.
+
+    Bytes: A message with ``kept`` selected elements takes ``ceil(12 kept / 8) + ceil(2 kept / 8) + 24`` bytes. The last
+    24 are six fp32 values: the mean, the scale and the means of the four bins. All kept values v of a message are
+    quantized together, with ``scale = 6 std / 4`` (sample standard deviation) and
+    ``code = clamp(round((v - mean) / scale + 2), 0, 3)``. A code decodes to ``mean`` plus the mean of its bin. The
+    scale is not needed for decoding but is part of the format.
+
+    Checked against: Its definition only (``tests/codecs/test_sparse.py``).
 
     Attributes:
         chunk: Number of consecutive elements per chunk, at most 4096.

@@ -25,8 +25,12 @@ _INDEX_DTYPE = torch.int32
 class Threshold(VariableLengthCodec):
     """Every element that reaches a threshold, sent with its index; use with error feedback (arXiv 2108.00951).
 
-    Each kept element takes the bytes of its value plus 4 for its index, so the size depends on the data. Zeros are
-    never sent, and NaNs and infinities always are.
+    Bytes: Each kept element takes the bytes of its value plus 4 for its index, so the size depends on the data
+    (docs/collectives.md#variable-length-payloads). Zeros are never sent, and NaNs and infinities always are.
+
+    Deviations: The default threshold is ``relative``; the paper's is ``absolute``.
+
+    Checked against: A plain loop (``tests/codecs/test_variable_length.py``).
 
     Attributes:
         absolute: A constant threshold on the magnitude, as in the paper.

@@ -1,7 +1,9 @@
-"""Thresholds below which a direction of a matrix is rounding error (docs/precision.md).
+"""Thresholds below which a direction of a matrix is rounding error.
 
 Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
-``e (m^-1/2 + n^-1/2)`` times its Frobenius norm, so both thresholds fall with size.
+``e (m^-1/2 + n^-1/2)`` times its Frobenius norm, so both thresholds fall with size. Weak directions that
+a 16-bit dtype keeps are inaccurate. A QR from a Gram matrix also drops a column whose squared sine to the earlier ones
+is below about ``4 eps`` of ``wire.statistics``.
 """
 
 from __future__ import annotations

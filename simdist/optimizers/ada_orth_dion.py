@@ -25,11 +25,15 @@ class AdaOrthDion(RightFactorSettings, AdaptiveRankOptimizer):
     unconfirmed.** This class combines :class:`simdist.optimizers.orth_dion.OrthDion` with the rank controller of the
     authors' AdaDion V1 and V2 (``low_rank/rank_controller.py``), using V2's constants.
 
-    The ``ada_orth_dion`` in the authors' repository is a different algorithm: a single-GPU rewrite of V2 that decays
-    the momentum twice (by the factor mu, then by subtracting 1 - mu times its low-rank approximation) and does not fix
-    the signs of its QR.
-
     ``right_factor`` accepts every Orth-Dion value except ``exact_svd``.
+
+    Bytes: As ``orth_dion``, at the largest current rank among matrices of the same shape.
+
+    Deviations: The ``ada_orth_dion`` in the authors' repository is a different algorithm: a single-GPU rewrite of V2
+    that decays the momentum twice (by the factor mu, then by subtracting 1 - mu times its low-rank approximation) and
+    does not fix the signs of its QR.
+
+    Checked against: Only a dense implementation of our own formula (``tests/optimizers/test_adaptive_rank.py``).
 
     Attributes:
         error_feedback: formula for the residual update: that of the Orth-Dion ``paper`` or of its authors' ``code``

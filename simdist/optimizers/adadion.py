@@ -43,13 +43,19 @@ class _AdaDion(AdaptiveRankOptimizer):
 class AdaDionV1(_AdaDion):
     """Dion with a per-matrix rank set by effective rank and approximation error (structdion code, V1).
 
-    Applies to hidden-layer weight matrices. Measuring the error (``quality_control``) all-reduces two scalars per
-    matrix per step. The rank starts at 64 and is capped at 256, both clamped to the matrix size. The power iteration's
-    basis starts with unit-norm columns.
+    Applies to hidden-layer weight matrices. The rank starts at 64 and is capped at 256, both clamped to the matrix
+    size. The power iteration's basis starts with unit-norm columns.
 
-    Without sharding, the factor on the shorter side is orthonormalized, as in V1. With sharding it is the factor on the
-    column side, whereas V1 uses the sharded rows of wide matrices. V1 samples its random basis per worker; simdist uses
-    one RNG stream for all meshes.
+    Paper: None; the code is by the authors of arXiv 2605.16341.
+
+    Bytes: As ``adadion_v2``. Measuring the error (``quality_control``) all-reduces two more scalars per matrix.
+
+    Deviations: V1's Gram regularizer of 1e-6 is omitted. Without sharding, the factor on the shorter side is
+    orthonormalized, as in V1. With sharding it is the factor on the column side, whereas V1 uses the sharded rows of
+    wide matrices. V1 samples its random basis per worker; simdist uses one RNG stream for all meshes.
+
+    Checked against: Recorded outputs of ansschh/structdion a24b370 without that regularizer
+    (``tests/optimizers/test_references.py``).
     """
 
     name: Literal["adadion_v1"] = "adadion_v1"
@@ -70,10 +76,18 @@ class AdaDionV1(_AdaDion):
 class AdaDionV2(_AdaDion):
     """Dion with a per-matrix rank that tracks the effective rank (adadion-cifar code, V2).
 
-    Applies to hidden-layer weight matrices. By default only the factor columns in use are sent; ``wire_form:
-    pad_to_cap`` pads them to the maximum rank, as V2's FSDP code does. The rank starts at 0.25 of the shorter side and
-    is capped at 0.7 of it, both rounded up (the paper draft rounds the cap down). Without sharding, the factor on the
-    longer side is orthonormalized, as in Dion.
+    Applies to hidden-layer weight matrices. The rank starts at 0.25 of the shorter side and is capped at 0.7 of it,
+    both rounded up (the paper draft rounds the cap down). Without sharding, the factor on the longer side is
+    orthonormalized, as in Dion.
+
+    Paper: None; the code is by the authors of arXiv 2605.16341.
+
+    Bytes: As ``dion``, at the largest current rank among matrices of the same shape.
+
+    Deviations: The rank adapts by default; set ``rank_min`` and ``rank_max`` to ``rank`` to fix it. V2's FSDP code pads
+    the factors to the maximum rank (``wire_form: pad_to_cap``) and scales new columns differently.
+
+    Checked against: Recorded outputs of ansschh/adadion-cifar 64351b9 (``tests/optimizers/test_references.py``).
     """
 
     name: Literal["adadion_v2"] = "adadion_v2"

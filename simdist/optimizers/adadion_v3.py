@@ -58,7 +58,13 @@ class AdaDionV3(AdaptiveRankOptimizer):
     changes rank, its persistence update skips one step, as in V3. The rank starts at 64 and changes without a rate
     limit.
 
-    Relation to V3's single-GPU code:
+    Paper: None; the code is by the authors of arXiv 2605.16341.
+
+    Bytes: As ``adadion_v2``. In addition, two 4-byte scalars per mode (ledger part ``modes``) and two per matrix
+    (``limit``) are all-reduced over shards. When replicas exchange factors, G U (``modes``) and the two per-matrix
+    scalars are also averaged over replicas, so the limit compares the root mean squares of the replicas' R and G.
+
+    Deviations: Compared with V3's single-GPU code:
 
     - U has one row per matrix row, as in V3. With sharding it has one per matrix column, because rows are sharded.
     - As in V3, the ``auxiliary`` AdamW also trains matrices with a side smaller than ``rank`` or an aspect ratio above
@@ -67,10 +73,8 @@ class AdaDionV3(AdaptiveRankOptimizer):
     - V3's five warmup steps apply to the learning rate, so they belong in ``lr_schedule``.
     - V3 defines a damped partial orthogonalization but never calls it; simdist omits it.
 
-    Communication in addition to ``low_rank/adaptive_rank.py``: two 4-byte scalars per mode (ledger part ``modes``) and
-    two per matrix (``limit``) are all-reduced over shards. When replicas exchange factors, G U (``modes``) and the two
-    per-matrix scalars are also averaged over replicas, so the limit compares the root mean squares of the replicas' R
-    and G.
+    Checked against: Recorded outputs of Pro-Place/ansh-orth-dion 0fdcb57, with its adaptive rank and without its warmup
+    (``tests/optimizers/test_references.py``).
 
     Attributes:
         beta: mean fraction of the low-rank approximation that is removed from the residual.

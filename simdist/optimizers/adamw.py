@@ -100,8 +100,13 @@ class AdamW(AdamWBase):
     ``m <- b1 m + (1-b1) g``; ``v <- b2 v + (1-b2) g^2``;
     ``x <- (1 - lr wd) x - lr (m / (1-b1^t)) / (sqrt(v / (1-b2^t)) + eps)``.
 
-    Here x is the parameter, g its gradient and t the step. The update is elementwise, so it needs no communication
-    between shards. The default betas are the usual ones for language models and differ from PyTorch's.
+    Here x is the parameter, g its gradient and t the step.
+
+    Bytes: None; the update is elementwise.
+
+    Deviations: b2 defaults to 0.95, as is usual for language models, instead of PyTorch's 0.999.
+
+    Checked against: ``torch.optim.AdamW`` (``tests/optimizers/test_elementwise.py``).
     """
 
     name: str = "adamw"

@@ -21,13 +21,20 @@ class Dion(LowRankOptimizer):
     wd) X - lr sqrt(m/n) colnorm(W) U^T``. This equals Orth-Dion with ``right_factor: colnorm``, ``error_feedback:
     code`` and beta = 1 - mu. The power iteration's basis starts as an unnormalized Gaussian.
 
-    microsoft/dion orthonormalizes with ``left_factor: rcqr``. The default here, Householder QR, gives the same update
-    and is cheaper on small matrices. ``average_buffers_every`` and ``cleared: own`` limit the drift between the
-    replicas' momentum buffers; they are not part of the published algorithm.
-
     Without sharding, the factor on the longer side (the rows of a square matrix) is orthonormalized, as in
     microsoft/dion. Its columns have max(m, n) elements and are all-gathered from the workers that compute them even
     when replicas exchange gradients. Set ``left_side: columns`` to get the same result on every mesh.
+
+    Bytes: At rank r, ``2 (F-1)/F n r`` elements and ``2 (F-1)/F r`` scalars over F shards. If ``(m + n) r < m n``, R
+    replicas average the factors in place of the gradient, which takes ``2 (R-1)/R (m + n) r / F`` elements.
+
+    Deviations: Set ``rank`` or ``rank_fraction``; microsoft/dion defaults to full rank. It orthonormalizes with
+    ``left_factor: rcqr``. The default here, Householder QR, gives the same update and is cheaper on small matrices.
+    ``average_buffers_every`` and ``cleared: own`` limit the drift between the replicas' momentum buffers; they are not
+    part of the published algorithm.
+
+    Checked against: Recorded outputs of microsoft/dion 0a059a4 on one worker, two replicas and two shards
+    (``tests/optimizers/test_references.py``).
 
     Attributes:
         mu: fraction of the momentum's low-rank approximation that stays in the momentum after each step.

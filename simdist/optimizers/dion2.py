@@ -26,9 +26,15 @@ class Dion2(SubmatrixOptimizer):
     the largest L1 norms; ``X[I] <- X[I] - lr scale orth(M[I])``; ``M[I] <- ef_decay M[I]``.
 
     ``select_dim="rows"`` with ``scope="global"`` gives the same result on every mesh. With ``fraction=1`` this is Muon
-    with ``nesterov=False``, ``convention="sum"`` and mu = ``ef_decay``. The defaults match the class in microsoft/dion,
-    except for its weight decay of 0.01 and its ``ns_dtype="bfloat16"``. Training configs in that repository also
-    include a fraction of 0.5.
+    with ``nesterov=False``, ``convention="sum"`` and mu = ``ef_decay``.
+
+    Bytes: As ``muon``, for the selected slices only. With ``scope: global`` on a sharded mesh, whole matrices are sent.
+
+    Deviations: The defaults match the class in microsoft/dion, except for its weight decay of 0.01 and its
+    ``ns_dtype="bfloat16"``. Training configs in that repository also include a fraction of 0.5.
+
+    Checked against: Recorded outputs of microsoft/dion 0a059a4 on one worker and two shards
+    (``tests/optimizers/test_references.py``).
 
     Attributes:
         ef_decay: factor applied to the selected momentum slices after each step.

@@ -38,8 +38,16 @@ class Dion3(SubmatrixOptimizer):
 
     This is Dion2 with rows always selected and ``mu`` in place of ``ef_decay``. Each orthogonalized row is divided by
     the square root of a moving average of its mean square, and the result is rescaled to its previous Frobenius norm.
-    The defaults match the class in microsoft/dion, except for ``rescale`` and its weight decay of 0.01. That code is
-    the only source; it is unconfirmed whether the Dion2 paper (arXiv 2512.16928) describes this variant.
+
+    Paper: None. The code is the only source; it is unconfirmed whether the Dion2 paper (arXiv 2512.16928) describes
+    this variant.
+
+    Bytes: As ``dion2``. With ``rescale: exact``, the shards also all-reduce two scalars per matrix.
+
+    Deviations: microsoft/dion uses ``rescale: shard``, ``ns_dtype: bfloat16`` and a weight decay of 0.01.
+
+    Checked against: Recorded outputs of microsoft/dion 0a059a4 on one worker and two shards
+    (``tests/optimizers/test_references.py``).
 
     Attributes:
         mu: factor applied to the selected momentum rows after each step.

@@ -51,6 +51,14 @@ class DoG(Rule):
     ``x <- x - lr r / sqrt(eps + sum ||g||^2) g``, where r is the largest ``||x - x0||`` so far and the sum covers all
     steps. Norms are over all parameters together.
 
+    Bytes: Shards and stages all-reduce two scalars for the whole model. With ``layerwise``, shards do so per parameter.
+
+    Deviations: The paper's results need ``averaging: 8``, which schedules whose replicas differ reject. Asynchronous
+    pipeline stages each use their own norms.
+
+    Checked against: A dense loop that matches recorded outputs of formll/dog 8d45cf5
+    (``tests/optimizers/test_dog.py``).
+
     Attributes:
         lr: factor on the step size; the authors advise against changing it.
         weight_decay: L2 penalty: ``weight_decay x`` is added to the gradient of hidden matrices, as in formll/dog.

@@ -81,13 +81,22 @@ class EF21MuonState(NamedTuple):
 class EF21Muon(MuonBase):
     """EF21-Muon: Muon in which replicas exchange compressed momentum differences (arXiv 2510.00643).
 
-    Set ``codec``, ``rank``, or both. See :mod:`simdist.optimizers.ef21_muon` for formulas, communication volume and
-    unconfirmed details. The momentum is a moving average without a Nesterov term, as in the paper. With a lossless
-    compressor this is Muon.
+    Set ``codec``, ``rank``, or both. See :mod:`simdist.optimizers.ef21_muon` for the formulas. The momentum is a moving
+    average without a Nesterov term, as in the paper. With a lossless compressor this is Muon.
 
     Newton-Schulz pushes even the smallest singular values of the momentum estimate to 1, which amplifies compression
     noise. The diagnostics record the distance between that estimate and the mean momentum, and the conditioning of
     both.
+
+    Bytes: As ``muon``. In place of the gradient all-reduce, each of R replicas sends ``(R-1) s`` bytes for a compressed
+    difference of s bytes, or uses the codec's own reduction (``exchange``).
+
+    Deviations: There is no server, and each shard is compressed separately. The compressor settings, the low-rank
+    method and ``start`` are not confirmed against the paper. The public code defaults to no momentum.
+
+    Checked against: Recorded outputs of the third-party intsystems/SignMuon 0690641, which covers one node with the
+    sign codec and ``kernel: svd`` (``tests/optimizers/test_references.py``), and a dense implementation
+    (``tests/optimizers/test_ef21_muon.py``).
 
     Attributes:
         mu: momentum factor; the paper's beta is ``1 - mu``.

@@ -46,6 +46,14 @@ class Frugal(Rule):
     Every ``period`` steps, it selects new columns and resets their moments. Hidden matrices need ``density`` times
     AdamW's state.
 
+    Bytes: None; all workers draw the same columns.
+
+    Deviations: Only the variant with random columns is implemented, because it splits evenly over shards. The authors'
+    pretraining scripts select whole matrices, and the paper also has an SVD projection.
+
+    Checked against: Recorded outputs of ``CoordAdamW`` in fzmushko/FRUGAL c7ebe4c
+    (``tests/optimizers/test_references.py``).
+
     Attributes:
         density: fraction of the columns that AdamW updates, rounded down to whole columns.
         period: number of steps between selections (``update_gap`` in the authors' code).

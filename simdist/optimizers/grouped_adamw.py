@@ -13,6 +13,12 @@ class GroupedAdamW(AdamWBase):
     Every matrix optimizer has a second learning rate for the remaining parameters. Part of its gain over ``adamw``,
     which has a single learning rate, comes from that extra hyperparameter. This baseline controls for it.
 
+    Paper: arXiv 1711.05101.
+
+    Bytes: None.
+
+    Checked against: Two separate runs of ``adamw`` (``tests/optimizers/test_param_groups.py``).
+
     Attributes:
         auxiliary: AdamW for embeddings, head and vectors, with its own learning rate.
     """

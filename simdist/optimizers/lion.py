@@ -28,6 +28,10 @@ class Lion(Rule):
     0.95). The paper recommends a learning rate 3 to 10 times smaller than AdamW's and a weight decay that is larger by
     the same factor.
 
+    Bytes: None.
+
+    Checked against: pytorch_optimizer (``tests/optimizers/test_third_party_optimizers.py``).
+
     Attributes:
         betas: (b1, b2): the weight of the momentum in the update direction, and the momentum's decay rate.
     """

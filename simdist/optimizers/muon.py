@@ -128,11 +128,21 @@ class MuonBase(SpectralOptimizer, ABC):
 class Muon(MuonBase):
     """Muon: momentum orthogonalized by Newton-Schulz for hidden matrices, AdamW elsewhere (Jordan et al. 2024).
 
-    Each weight matrix X takes the step ``X <- (1 - lr wd) X - lr scale newton_schulz(momentum)``; see :class:`MuonBase`
-    for the settings. The defaults match KellerJordan/Muon.
+    Each weight matrix X takes the step ``X <- (1 - lr wd) X - lr scale newton_schulz(momentum)``. The defaults match
+    KellerJordan/Muon.
 
     With ``returns="params"`` the parameters are sent, and rounded, with the ``wire.params`` codec. That needs full
     parameters on every worker, so it requires ``form="owner"`` on an unsharded mesh.
+
+    Paper: Jordan et al. 2024.
+
+    Bytes: Over F shards, ``2 (F-1)/F^2 m n`` elements with ``form: owner`` and ``(F-1)/F m n`` with ``gather``. Without
+    shards, R owners all-gather their results, ``(R-1)/R m n`` elements, and the other forms send nothing.
+
+    Deviations: Newton-Schulz runs in the run's dtype; the public implementations use ``ns_dtype: bfloat16``.
+
+    Checked against: ``torch.optim.Muon`` (``tests/optimizers/test_muon.py``) and pytorch_optimizer
+    (``tests/optimizers/test_third_party_optimizers.py``).
 
     Attributes:
         returns: payload that the worker that orthogonalized a matrix sends to the other DDP workers: the ``updates``

@@ -41,6 +41,14 @@ class MuonBP(MuonBase):
     ``scale`` uses the shape being orthogonalized: m x n in full steps and ``ceil(m / shards)`` x n in block steps, even
     for a last shard with fewer rows.
 
+    Bytes: As ``muon`` in full steps. On a sharded mesh, block steps send nothing.
+
+    Deviations: Based on the abstract and a secondary source, not the full paper. The public code splits by columns,
+    averages the momentum (``convention: ema``) and halves the rate of block steps (``block_lr``).
+
+    Checked against: Recorded outputs of the third-party armanbolatov/llm-baselines 1177da9
+    (``tests/optimizers/test_references.py``).
+
     Attributes:
         period: number of steps from one full step to the next.
         block_lr: learning rate of block steps; null uses ``lr``.

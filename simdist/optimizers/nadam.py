@@ -32,6 +32,13 @@ class NAdam(Rule):
     ``x <- (1 - lr wd) x - lr ((1 - mu_t) g / (1 - p_t) + mu_(t+1) m / (1 - p_(t+1))) / (sqrt(v / (1 - b2^t)) + eps)``,
     as in ``torch.optim.NAdam``. The default b1 is that of Ajanthan et al. (arXiv 2505.01099); PyTorch's is 0.9.
 
+    Paper: Dozat 2016.
+
+    Bytes: None.
+
+    Checked against: ``torch.optim.NAdam``, as the optimizer of an asynchronous pipeline
+    (``tests/schedules/pipeline/test_asynchronous.py``).
+
     Attributes:
         betas: decay rates (b1, b2) of the moving averages of the gradient and its square.
         eps: term added to the denominator for numerical stability.

@@ -44,6 +44,14 @@ class NorMuon(MuonBase):
     defaults match the authors' code (zichongli5/NorMuon), which follows Jordan's Muon. To reproduce microsoft/dion's
     NorMuon, set ``convention="sum", nesterov=False, coefficients="polar_express", scale="spectral", rescale="shard"``.
 
+    Bytes: As ``muon``. With ``rescale: exact``, the shards also all-reduce two scalars per matrix, or one in the
+    ``paper`` variant.
+
+    Deviations: Adds 1e-8 to the row norms instead of the authors' 1e-10.
+
+    Checked against: Recorded outputs of zichongli5/NorMuon d45c9a4 and microsoft/dion 0a059a4
+    (``tests/optimizers/test_references.py``).
+
     Attributes:
         beta2: decay rate of the per-row second moment.
         variant: target Frobenius norm of the update: its norm before row normalization (the authors' ``code``) or

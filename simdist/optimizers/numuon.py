@@ -79,6 +79,14 @@ class NuMuonState(NamedTuple):
 class NuMuon(SpectralOptimizer):
     """NuMuon: updates hidden matrices along the top k singular pairs of the momentum (arXiv 2603.03597).
 
+    Bytes: As ``muon``.
+
+    Deviations: The paper's rank schedule and scale are unconfirmed. simdist defaults to a rank fraction of 0.25 and an
+    exact SVD; the public code to full rank, ``scale: spectral_clipped`` and ``krylov``.
+
+    Checked against: Recorded outputs of the third-party dimativator/SpectralWD 601ed3c
+    (``tests/optimizers/test_references.py``).
+
     Attributes:
         mu: momentum factor.
         nesterov: use Nesterov momentum: orthogonalize ``(1-mu) gradient + mu momentum`` instead of the momentum.

@@ -65,8 +65,17 @@ class OneBitAdam(Rule):
     """1-bit Adam: an Adam warmup, then a frozen second moment and sign-compressed momentum (arXiv 2102.02888).
 
     ``x <- (1 - lr wd) x - lr m / (sqrt(v) + eps)``, with Adam's moments m and v. See
-    :mod:`simdist.optimizers.onebit_adam` for the momentum exchange and the differences from DeepSpeed. Applies to all
-    parameters. The defaults match DeepSpeed and the paper.
+    :mod:`simdist.optimizers.onebit_adam` for the momentum exchange. Applies to all parameters. The defaults match
+    DeepSpeed and the paper.
+
+    Bytes: After the warmup, ``2 (R-1) (ceil(ceil(d / R) / 8) + 4)`` for a shard of d elements, in place of the gradient
+    all-reduce over R replicas.
+
+    Deviations: ``warmup_steps`` is DeepSpeed's ``freeze_step`` minus 1. Elements whose second moment is zero stay
+    fixed, and a single replica still compresses. The scale uses the true length d, as in the paper; DeepSpeed pads d to
+    a multiple of ``R lcm(R, 8)``.
+
+    Checked against: Recorded outputs of deepspeedai/DeepSpeed edaa722 (``tests/optimizers/test_onebit_adam.py``).
 
     Attributes:
         betas: decay rates (b1, b2) of the moving averages of the gradient and its square.

@@ -61,12 +61,20 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
       corresponds to ``beta = 1 - mu``.
 
     They agree only at beta 1, the default. For the published language models, the convention, beta, the update scale
-    and whether the QR fixed its signs are unconfirmed. See
-    :class:`simdist.optimizers.low_rank.right_factor.RightFactorSettings` for ``right_factor`` and related settings.
+    and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects the paper's Vbar, and
+    ``diagnostics.every`` records the update's spectral norm as ``nu``.
 
-    U has one row per matrix column on every mesh, because the paper's models were trained with FSDP, which shards rows.
-    The authors' formula and single-GPU code give U one row per matrix row; set ``left_side: rows`` to reproduce that on
-    an unsharded mesh.
+    Bytes: As ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2`` scalars at
+    rank r, for each of the ``gram_passes``. ``simdist/optimizers/low_rank/right_factor.py`` covers the other right
+    factors.
+
+    Deviations: The QR's signs are made positive, because training fails with the arbitrary signs of the authors' code
+    (``right_factor: qr_raw``). U has one row per matrix column on every mesh, because the paper's models were trained
+    with FSDP, which shards rows. The authors' formula and single-GPU code give U one row per matrix row; set
+    ``left_side: rows`` to reproduce that on an unsharded mesh.
+
+    Checked against: Recorded outputs of Pro-Place/ansh-orth-dion 0fdcb57, with raw and with positive signs
+    (``tests/optimizers/test_references.py``).
 
     Attributes:
         error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -

@@ -27,9 +27,17 @@ _SHARED_KEYS = ("lr", "weight_decay")
 class SAM(Rule):
     """SAM: any optimizer, with the gradient taken after an ascent step on the same batch (arXiv 2010.01412).
 
-    For the gradient g at x, ``base`` receives the gradient at ``x + radius g / ||g||``. Forward, backward and their
-    communication run twice per step, and the shards all-reduce one number for the norm. Gradient clipping applies to
+    For the gradient g at x, ``base`` receives the gradient at ``x + radius g / ||g||``. Gradient clipping applies to
     the second gradient.
+
+    The ascent follows the averaged gradient, so the result does not depend on the mesh. Replicas follow their own
+    gradients instead if they take local steps, or if ``base`` synchronizes them, as Dion does. So do the workers of
+    ``async_server``.
+
+    Bytes: Forward, backward and their communication run twice per step, and the shards all-reduce one scalar for the
+    norm.
+
+    Checked against: pytorch_optimizer (``tests/optimizers/test_sam.py``).
 
     Attributes:
         radius: length of the ascent step (rho).

@@ -24,8 +24,15 @@ class SGD(Rule):
     """Stochastic gradient descent with optional momentum or Nesterov momentum, like torch.optim.SGD.
 
     For parameter x, gradient g and buffer b: ``b <- momentum b + g``; ``x <- (1 - lr wd) x - lr b``. With ``nesterov``,
-    the step uses ``g + momentum b`` instead of ``b``. Unlike in ``torch.optim.SGD``, weight decay is decoupled, as in
-    all built-in optimizers.
+    the step uses ``g + momentum b`` instead of ``b``.
+
+    Paper: None.
+
+    Bytes: None.
+
+    Deviations: Unlike in ``torch.optim.SGD``, weight decay is decoupled.
+
+    Checked against: ``torch.optim.SGD`` (``tests/optimizers/test_elementwise.py``).
 
     Attributes:
         momentum: momentum factor; 0 disables momentum.

@@ -31,6 +31,10 @@ class Signum(Rule):
     For parameter x and gradient g: ``m <- beta m + (1-beta) g``; ``x <- (1 - lr wd) x - lr sign(m)``, with beta =
     ``momentum``.
 
+    Bytes: None. The compressor ``majority_vote`` is the distributed form, which sends only signs.
+
+    Checked against: pytorch_optimizer (``tests/optimizers/test_third_party_optimizers.py``).
+
     Attributes:
         momentum: decay rate of the gradient's moving average; 0 gives signSGD.
         sign_of_zero: value of sign(0): 0 as in most implementations, or 1 as in a one-bit encoding.

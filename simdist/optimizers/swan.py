@@ -33,6 +33,14 @@ class SWAN(SpectralOptimizer):
     rescaled to the norm of G, and ``X <- (1 - lr wd) X - lr scale D``. The elements of D have a root mean square of 1,
     so learning rates are closer to those of ``signum`` than of ``muon``.
 
+    Bytes: As ``muon``.
+
+    Deviations: Normalizing the row of each output feature, also in tall matrices, is our choice, as are 10 standard
+    Newton-Schulz steps; the public code takes 6. The paper's diagonal approximation is not implemented.
+
+    Checked against: Recorded outputs of the third-party ethansmith2000/SWANOptimizer 1184360
+    (``tests/optimizers/test_references.py``).
+
     Attributes:
         center: subtract each row's mean before dividing by its root mean square. Rows of one element are not centered.
         eps: term added to a row's root mean square.

@@ -43,5 +43,5 @@ class RankMonitor:
             self._warn(
                 f"warning: updates of {matrix!r} lost most of their rank for {PATIENCE} steps in a row ({kept} of "
                 f"{rank} directions left) although its gradient is nonzero. If the gradient has low rank, lower the "
-                "rank; otherwise use float32 for dtype, wire.factors and wire.statistics (docs/precision.md)."
+                "rank; otherwise use float32 for dtype, wire.factors and wire.statistics (docs/catalogue.md)."
             )

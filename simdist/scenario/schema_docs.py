@@ -172,7 +172,12 @@ def _to_markdown(text: str) -> str:
     >>> _to_markdown("``a`` or :class:`simdist.B`; None: neither")
     '`a` or `simdist.B`; null: neither'
     """
-    return re.sub(r"\bNone\b", "null", re.sub(r":\w+:(`[^`]+`)", r"\1", text.replace("``", "`")))
+    return re.sub(r"\bNone\b", "null", convert_markup(text))
+
+
+def convert_markup(text: str) -> str:
+    """Convert reStructuredText literals and roles to Markdown code spans."""
+    return re.sub(r":\w+:(`[^`]+`)", r"\1", text.replace("``", "`"))
 
 
 def _parse_attributes(doc: str) -> dict[str, str]:

@@ -129,9 +129,10 @@ class EvaluationSettings(Settings):
         every: number of steps between evaluations. 0 evaluates only at the end.
         ema: decay of an exponential moving average of the parameters, ``ema <- decay ema + (1 - decay) parameter``,
             updated every step from the initial parameters. The average is used for evaluation and as the final model.
-            Each worker averages its own shards, without communication. Null disables it.
-        swa: stochastic weight averaging, used like ``ema``: the equally weighted mean of the parameters after step
-            ``start`` and after each further ``every`` steps. Null disables it.
+            Each worker averages its own shards, after any synchronization and without communication. Batch norm
+            statistics are those of the model in training. Null disables it.
+        swa: stochastic weight averaging (arXiv 1803.05407), used like ``ema``: the equally weighted mean of the
+            parameters after step ``start`` and after each further ``every`` steps. Null disables it.
         of: the model to evaluate when replicas differ between synchronizations (``diloco``, ``gossip``). ``mean``
             evaluates the averaged parameters, which are also the final model. ``each`` evaluates every replica and
             reports their mean loss as ``val_loss``. ``both`` reports that mean in an extra column, ``val_loss_each``.

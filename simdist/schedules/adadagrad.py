@@ -41,7 +41,25 @@ class AdAdaGrad(Periodic, Schedule):
     and the inner-product test for ``Var(<g_i, g>) / (theta^2 ||g||^4)``. The augmented test takes the larger of the
     latter and ``sum(Var(h_i)) / (nu^2 ||g||^2)``, where h_i is the part of g_i orthogonal to g. Variances are estimated
     from micro-batch gradients, in extra passes. From the next step on, ``accumulate`` rises to cover the request; it
-    never falls. Any optimizer works.
+    never falls. Any optimizer works; the paper's AdaGrad is ``torch.optim:Adagrad``.
+
+    ``steps.parquet`` has ``batch_size`` and each test's ``requested_batch_size``. ``steps`` and ``lr_schedule`` still
+    count steps, so runs with equal ``steps`` see different amounts of data. ``lr_schedule.scaling`` follows the current
+    batch, and a plan estimates the first.
+
+    Paper: arXiv 2402.11215.
+
+    Bytes: As ``every_step``. A test (``batch_test`` in the ledger) repeats the step's passes, almost twice for inner
+    products, and gathers the parameters once. It all-reduces one full gradient and up to two scalars over all workers
+    in ``wire.statistics``, so test rarely with Dion-like optimizers.
+
+    Deviations: The variance is ``workload.batch`` times that of all workers' micro-batch gradients; a lone micro-batch
+    is joined by a second. The authors use per-example gradients, the case ``workload.batch: 1``, and take inner
+    products per tensor instead of over the model. AdaGrad-Norm is not available, because an optimizer does not see the
+    whole gradient at once.
+
+    Checked against: A plain loop, and batch sizes recorded from timlautk/AdAdaGrad
+    (``tests/schedules/test_adadagrad.py``).
 
     Attributes:
         test: ``norm``, ``inner_product`` or ``augmented``.

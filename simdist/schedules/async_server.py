@@ -67,6 +67,15 @@ class AsyncServer(ServerSchedule):
     A step is one update on the server. The mesh must have one shard; every replica except the server is a training
     worker. Training workers keep their own mutable buffers, and evaluation uses the mean of those at their last pushes.
 
+    Accumulation, mixed precision, SAM, privacy and attacks act on each worker's own gradient. The server clips each
+    push and keeps the weight average. Attackers are counted from worker 1, and a private run reports no epsilon.
+
+    Paper: None.
+
+    Bytes: One model to the server and one back per step.
+
+    Checked against: A plain loop that replays its updates (``tests/schedules/test_async_server.py``).
+
     Attributes:
         staleness_weight: ``none``, or ``inverse_sqrt`` to scale the learning rate by (1 + s)^(-1/2) for a gradient that
             is s versions old (a baseline in arXiv 2401.09135).

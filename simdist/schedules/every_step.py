@@ -15,7 +15,15 @@ from simdist.schedules.schedule import Schedule, schedules
 
 @schedules.register("every_step")
 class EveryStep(Schedule):
-    """Synchronous: gradients are averaged over all workers in every step."""
+    """Synchronous: gradients are averaged over all workers in every step.
+
+    Paper: None. This is the default: DDP, FSDP or HSDP, depending on the mesh.
+
+    Bytes: One model all-reduced per step, in ``wire.grads``.
+
+    Checked against: The collectives and trained parameters of PyTorch's DDP and FSDP2
+    (``tests/parallelism/test_real_fsdp.py``).
+    """
 
     name: str = "every_step"
     averages_exactly: ClassVar[bool] = True

@@ -2,7 +2,8 @@
 
 The thresholds come from Thakur, Rabenseifner & Gropp 2005 and the defaults of MPICH 5.1.0a1 (commit 6a79bf6) in
 src/mpi/coll/cvars.txt and maint/tuning/coll/mpir/generic.json. The placement of ranks on servers is ignored. MPICH's
-shared-memory variants (``_smp``), which it uses for empty messages and on request, are not modeled.
+shared-memory variants (``_smp``), which it uses for empty messages and on request, are not modeled. The tuning file
+switches all-reduce algorithms at 8 B; this profile uses 2 KiB, like cvars.txt and Thakur et al.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Van de Geijn's scatter and all-gather algorithm for large broadcasts."""
+"""Van de Geijn's scatter and all-gather algorithm for large broadcasts (Barnett et al. 1994)."""
 
 from __future__ import annotations
 

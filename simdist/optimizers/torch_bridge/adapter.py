@@ -75,7 +75,8 @@ class TorchOptimizer(Rule):
             and ``gathered`` otherwise. For a custom class, ``shards`` is tested on small matrices and rejected if the
             results differ; that check can miss behavior that starts late in training.
         gather_parameters: all-gather the parameters at every step, which doubles the traffic. Needed for schedules that
-            modify parameters between steps. Applies only to ``gathered`` on a sharded mesh.
+            modify parameters between steps. Applies only to ``gathered`` on a sharded mesh. Built-in schedules turn it
+            on; classes with ``eval()`` do not support it.
         auxiliary: AdamW for embeddings, head and vectors, so that the torch class updates only hidden matrices. Null
             gives all parameters to the torch class.
         group: extra keys for the parameter group, such as ``use_muon: true``.

@@ -76,7 +76,12 @@ noises: Registry[type[Noise]] = Registry("noise")
 
 @noises.register("independent")
 class IndependentNoise(Noise):
-    """Every worker adds the full noise by itself, so it need not trust anyone."""
+    """Every worker adds the full noise by itself, so it need not trust anyone.
+
+    Paper: arXiv 1607.00133.
+
+    Checked against: The covariance of drawn noise (``tests/privacy/test_noise.py``).
+    """
 
     name: str = "independent"
     holds_against: ClassVar[str] = "anyone who sees all messages, including the other workers"
@@ -87,7 +92,14 @@ class IndependentNoise(Noise):
 
 @noises.register("central")
 class CentralNoise(Noise):
-    """DP-SGD as in Opacus: the workers of an optimizer step add the full noise once between them."""
+    """DP-SGD as in Opacus: the workers of an optimizer step add the full noise once between them.
+
+    Each of those n workers adds 1/n of the variance.
+
+    Paper: arXiv 1607.00133.
+
+    Checked against: Training with Opacus (``tests/privacy/test_training.py``).
+    """
 
     name: str = "central"
     holds_against: ClassVar[str] = "anyone who sees only averaged gradients, but not the messages that average them"
@@ -103,6 +115,11 @@ class DecorNoise(Noise):
 
     The covariance is proportional to ``I + ratio^2 L`` for the Laplacian L of the graph, whose edges join the replicas
     that communicate in any round. A schedule without a gossip graph uses the complete graph.
+
+    Deviations: The noise is added to sums of per-example gradients, so epsilon is per example, not per replica. The
+    default ``ratio`` is our choice.
+
+    Checked against: The closed form of its covariance, and that of drawn noise (``tests/privacy/test_noise.py``).
 
     Attributes:
         ratio: Standard deviation of an edge's noise relative to a replica's own. Null minimizes the objective of
@@ -140,6 +157,8 @@ class DecorNoise(Noise):
 @noises.register("covariance")
 class CovarianceNoise(Noise):
     """Noise with a given covariance over the replicas.
+
+    Checked against: The covariance of drawn noise (``tests/privacy/test_noise.py``).
 
     Attributes:
         matrix: A symmetric, positive definite matrix with one row per training replica. Its scale does not matter,
@@ -180,6 +199,11 @@ class CornDSGDNoise(Noise):
 
     It minimizes ``Tr(W R W^T) + unmixed_weight * Tr(R)`` subject to ``(R^-1)_ii <= 1``, averaged over the mixing
     matrices W of the rounds. A schedule without a gossip graph uses the plain mean.
+
+    Deviations: Epsilon is per example, as for ``decor``, and ``unmixed_weight`` is our addition. R is fixed for the
+    run: it is designed for all rounds of a periodic graph, or the first 64 of a redrawn one.
+
+    Checked against: SciPy's general solver (``tests/privacy/test_noise.py``).
 
     Attributes:
         unmixed_weight: Weight of the noise before mixing. The paper has no such term, but without it the noise is

@@ -30,6 +30,24 @@ class DADAO(GraphSettings, PeerSchedule):
     events are drawn from the seed, and replicas execute them in order as fast as their devices and links allow. The
     optimizer must be ``sgd`` without momentum; its learning rate is the method's step size ``gamma = 1 / (4 L)``.
 
+    It is not an optimizer for neural networks. Its constants follow from the graph and from mu and L, which simdist
+    does not verify. The graph must be connected, undirected and not redrawn; a list of graphs in ``edges`` advances
+    every ``1 / chi1`` steps, as in the authors' code. No spectral gap is reported, and a step without gradients has no
+    ``train_loss``. A lossy ``wire.params`` causes a warning: it breaks the zero sum of the dual variables, so the
+    replicas drift away from the optimum.
+
+    Paper: arXiv 2208.00779.
+
+    Bytes: Two models per exchange, with ``sqrt(2 chi1 chi2)`` exchanges per step on average. For the Laplacian divided
+    by the number of edges, chi1 is the inverse of the smallest positive eigenvalue, and chi2 half the largest effective
+    resistance of an edge.
+
+    Deviations: Simulated time is separate from the method's time, so that runs can be retimed. A straggler therefore
+    delays its neighbors instead of computing fewer gradients.
+
+    Checked against: Recorded outputs of AdelNabli/DADAO for the same events, a dense loop and a known optimum
+    (``tests/schedules/test_dadao.py``).
+
     Attributes:
         strong_convexity: A lower bound (mu) on the curvature of every replica's loss, including weight decay.
         smoothness: An upper bound (L) on that curvature. If null, ``1 / (4 optimizer.lr)``.

@@ -20,6 +20,13 @@ class DFedSAM(MixingSchedule):
     A local step passes the gradient at ``w + radius * g / ||g||`` to the scenario's optimizer, where g is the gradient
     of the same batch at w, so it costs two forward and backward passes. The paper uses SGD.
 
+    Bytes: One model to each neighbor per gossip step. The reported spectral gap is also that of one gossip step.
+
+    Deviations: The optimizer's state persists across rounds. That, the defaults of ``every`` and ``radius``, and
+    advancing a time-varying graph with every gossip step are our choices.
+
+    Checked against: A plain loop (``tests/schedules/test_gossip.py``).
+
     Attributes:
         every: Local steps per round (K in the paper).
         radius: Length of SAM's ascent step (rho). With 0, there is no second pass and the method is DFedAvg.

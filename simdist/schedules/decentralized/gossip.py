@@ -144,6 +144,16 @@ class Gossip(MixingSchedule):
     its shard, encoded with ``wire.params``, to the same shard of the neighboring replicas, and waits only for those
     neighbors. Evaluation uses the mean of the replicas unless ``evaluation.of`` is set.
 
+    Optimizer state and model buffers are not mixed. With SGD on the complete graph, ``adapt_combine`` equals
+    data-parallel training. See docs/decentralized.md#graphs.
+
+    Paper: arXiv 1705.09056.
+
+    Bytes: One model to each neighbor per round.
+
+    Checked against: A plain loop (``tests/schedules/test_gossip.py``), and the graphs of networkx
+    (``tests/schedules/test_graphs.py``).
+
     Attributes:
         order: ``adapt_combine`` mixes the parameters from after the optimizer step. ``combine_adapt``, as in the paper,
             mixes those from before the step, so that communication overlaps with compute.

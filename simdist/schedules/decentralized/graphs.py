@@ -50,7 +50,8 @@ class GraphSettings(Settings):
         graph: ``ring``, ``complete``, ``star`` (centered on replica 0), ``torus`` (the squarest grid), ``exponential``,
             ``matching`` (random pairs), ``random_peer`` (each replica receives from a random other one), ``regular``
             (random), ``erdos_renyi`` or ``custom`` (see ``edges``). In round t of the one-peer exponential graph of R
-            replicas, replica i sends only to i + 2^(t mod ceil(log2 R)).
+            replicas, replica i sends only to i + 2^(t mod ceil(log2 R)). A torus is a ring if R is prime, and a
+            matching leaves one replica out if R is odd.
         degree: Neighbors per replica in a ``regular`` graph. Null is 4, or all others if there are fewer.
         edge_probability: Probability of each edge of ``erdos_renyi`` (null is 0.5), ``matching`` or ``random_peer``
             (null is 1).

@@ -39,6 +39,35 @@ class MoDeST(SamplingSettings, PeerSchedule):
 
     Participants train the model that they receive with a fresh optimizer, and send it to the aggregators, which send
     the average to the next participants. Models are encoded with ``wire.params``. The other replicas are idle.
+
+    The sample of round k is the first ``sample_size`` live replicas in the order of MD5(id, k). Without churn and with
+    ``success_fraction: 1``, the result equals unweighted FedAvg on the same samples. Losses and the final model come
+    from the replicas that hold the newest model. ``present_replicas`` counts the participants, and ``replica_drift`` is
+    their distance before aggregation.
+
+    ``leave`` and ``join`` change the candidates for the next sample; a joining replica downloads nothing until it is
+    sampled. Pinging a crashed candidate costs ``membership.timeout``. A crashed participant's model is lost, and an
+    aggregator that crashes in a round's first step forwards nothing. Crashes of all participants or all aggregators
+    would lose the model, and are rejected before training.
+
+    Paper: arXiv 2302.13837.
+
+    Bytes: With s participants and a aggregators, ``s a`` models each way per round (``param_push``, ``param_pull``),
+    less those from a replica to itself. Each comes with a ``view`` of 16 bytes per replica, and a ``ping`` and a reply
+    of 12 bytes each. A replica that joins or leaves sends 12 bytes to up to ``10 s`` others (``membership``). Every
+    shard sends its own control messages.
+
+    Deviations: The first two keep results independent of the network, so that runs can be retimed.
+
+    - Aggregators average the first surviving models in hash order, not the first to arrive, and wait for all that were
+      sent. ``success_fraction`` and ``aggregators`` thus tolerate crashes, but do not hide stragglers.
+    - All replicas have the same view, so their samples never disagree and a live replica never counts as inactive.
+    - Control messages have no keys, signatures or retries. A reply is charged to the replica that pings.
+    - An ``attack`` acts only while its replicas are sampled, and sees only that round's gradients.
+    - A sample shrinks if too few replicas are live. One model suffices after a timeout; the authors' code needs three.
+
+    Checked against: FedAvg, and the sample order of devos50/decentralized-learning
+    (``tests/schedules/test_modest.py``).
     """
 
     name: str = "modest"

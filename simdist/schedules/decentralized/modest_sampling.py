@@ -26,7 +26,7 @@ class SamplingSettings(Settings):
         success_fraction: Fraction of the sample whose models are averaged; the first in hash order that did not crash.
         aggregation_timeout: Time that aggregators wait if crashes leave fewer models than that.
         inactivity: Rounds after its last activity for which a crashed replica is still pinged.
-        membership: Replicas that leave, crash and join (docs/schedules.md). Its ``timeout`` is that of a ping.
+        membership: Replicas that leave, crash and join. Its ``timeout`` is that of a ping.
     """
 
     every: PositiveInt = 10

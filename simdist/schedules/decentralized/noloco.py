@@ -31,8 +31,13 @@ class NoLoCo(OuterLoopSchedule):
 
     Each replica has its own slow weights s. With its group's mean change D in the round and mean slow weights S,
     ``m <- momentum m + lr D + pull (S - s)`` and ``s <- s + m``, as in gensyn-ai/noloco. The change is sent according
-    to ``wire.outer`` and ``compression.replicas``, and the slow weights according to ``wire.params``. The paper's
-    random routing between pipeline stages is not included.
+    to ``wire.outer`` and ``compression.replicas``, and the slow weights according to ``wire.params``.
+
+    Bytes: Two models per round, all-reduced within each group.
+
+    Deviations: The paper's random routing between pipeline stages is not included.
+
+    Checked against: Recorded outputs of gensyn-ai/noloco, and a plain loop (``tests/schedules/test_noloco.py``).
 
     Attributes:
         every: Steps between outer steps.

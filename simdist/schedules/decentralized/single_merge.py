@@ -24,6 +24,15 @@ class SingleMerge(MixingSchedule):
     ``edge_probability``, as in the authors' code. Validation evaluates the mean of the replicas, which is the model
     that a merge at that step would give; ``evaluation.of: both`` adds the replicas' own losses.
 
+    Bytes: One model per exchange with a peer, and one all-reduced per ``merge``. A run that a callback stops early does
+    not pay for the last merge, although its final model is the mean.
+
+    Deviations: Starting all replicas from the same parameters is our choice. The exchange is one-way, as in the
+    authors' code. ``graph: matching`` gives the doubly stochastic mixing that their theory assumes, with the same
+    expected bytes for an even number of replicas.
+
+    Checked against: A plain loop (``tests/schedules/test_gossip.py``).
+
     Attributes:
         window: The final fraction of the steps in which every round ends with an all-reduce instead of gossip.
     """

@@ -27,6 +27,10 @@ class DeltaSGD(FederatedSchedule):
     eta)`` and ``theta = eta' / eta``. The optimizer must be ``sgd``; the paper starts it at a learning rate of 0.2.
     The column ``lr`` is the clients' mean step size.
 
+    Bytes: As ``fedavg``.
+
+    Checked against: A NumPy loop (``tests/schedules/federated/test_methods.py``).
+
     Attributes:
         gamma: Scale of the smoothness bound.
         delta: How fast the step size may grow. The default is that of the authors' code.

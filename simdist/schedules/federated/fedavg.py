@@ -26,6 +26,13 @@ class FedAvg(FederatedSchedule):
     Replica 0 is the server, and ``mesh.replicas - 1`` clients train in each round. Each downloads the model with
     ``wire.params``, runs a fresh copy of the scenario's optimizer and uploads its change with ``wire.outer``.
 
+    Bytes: One model down and one up per sampled client and round.
+
+    Deviations: All clients take the same number of steps instead of whole epochs. See docs/federated.md#limits.
+
+    Checked against: A NumPy loop, and recorded outputs of Flower's FedAvg, FedAvgM, FedAdagrad, FedMedian and Krum
+    (``tests/schedules/federated/test_methods.py``).
+
     Attributes:
         aggregator: A robust aggregator, such as ``median`` or ``krum``, that combines the clients' changes in place of
             their mean. It gives all clients the same weight. Model buffers then take their elementwise median.

@@ -18,6 +18,12 @@ class FedProx(FederatedSchedule):
 
     The term's gradient is added after clipping, and ``train_loss`` does not include it.
 
+    Bytes: As ``fedavg``.
+
+    Deviations: The default ``mu`` is a common value; the paper tunes it.
+
+    Checked against: A NumPy loop (``tests/schedules/federated/test_methods.py``).
+
     Attributes:
         mu: Strength of the proximal term. 0 gives FedAvg.
     """

@@ -21,8 +21,15 @@ class FedSpeed(FederatedSchedule):
     """FedSpeed: a proximal term whose bias each client corrects, and SAM's gradient in local steps (arXiv 2302.10429).
 
     The local gradient is ``g_sam + mu (w - w_server + h_i)``, and after a round ``h_i += w - w_server``. As in the
-    authors' code, the server adds the mean of ``h_i`` over all clients to the mean model. It tracks that mean from the
-    uploads, so the bytes equal FedAvg's. Each step computes two gradients.
+    authors' code, the server adds the mean of ``h_i`` over all clients to the mean model. Each step computes two
+    gradients.
+
+    Bytes: As ``fedavg``, because the server tracks that mean from the uploads.
+
+    Deviations: The paper takes that mean over the round's clients only.
+
+    Checked against: A NumPy loop, and a known optimum with ``radius: 0``
+    (``tests/schedules/federated/test_methods.py``).
 
     Attributes:
         mu: Strength of the proximal term (1 / lambda in the paper).

@@ -31,8 +31,14 @@ PEFT_FACTORS = {"lora_A": "lora_B", "lora_embedding_A": "lora_embedding_B"}
 class FedSVD(FederatedSchedule):
     """FedSVD: clients train only LoRA's B, and the server refactors B A so that A is orthonormal (arXiv 2505.12805).
 
-    Clients download both factors with ``wire.params`` and upload the change of B. They do not train A, even if it
-    requires a gradient. Other trained parameters, such as a classifier, are averaged as under ``fedavg``.
+    Clients download both factors with ``wire.params`` and upload the change of B. They do not train A, but if it
+    requires a gradient, those FLOPs are charged. Other trained parameters, such as a classifier, are averaged as under
+    ``fedavg``.
+
+    Bytes: A and B down, and B up, per sampled client and round.
+
+    Checked against: A plain loop with a dense SVD, and ``fedavg`` with a frozen A
+    (``tests/schedules/federated/test_fedsvd.py``).
 
     Attributes:
         factors: Mapping from a part of the name of A ``[rank, inputs]`` to the text that replaces it in the name of B

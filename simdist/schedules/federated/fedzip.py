@@ -17,6 +17,11 @@ class FedZip(FederatedSchedule):
     ``wire.outer`` defaults to the codec ``fedzip`` and changes its settings, as in ``fedzip(fraction=0.05)``. Downloads
     are dense, and the compression error is discarded. A client with several shards encodes each of them separately.
 
+    Bytes: One model down and the encoded change up, per sampled client and round (docs/codecs.md#fedzip). Its size
+    depends on the data, so a plan needs an estimate such as ``wire.outer: fedzip(expected_ratio=30)``.
+
+    Checked against: The codec applied to each tensor of FedAvg's change (``tests/schedules/test_fedzip.py``).
+
     Attributes:
         prune_vectors: Whether one-dimensional parameters are pruned too. The authors' code only clusters biases;
             treating the gains of normalization layers alike is our choice.

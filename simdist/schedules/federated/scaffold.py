@@ -22,8 +22,11 @@ class Scaffold(FederatedSchedule):
 
     The local gradient is ``g - c_i + c``. After a round, the client's ``c_i`` becomes the mean of its uncorrected
     gradients. For plain SGD at a constant learning rate this is the paper's option II, and it also suits other
-    optimizers. The server's ``c`` is the weighted mean of ``c_i`` over all clients. Both directions carry a second
-    tensor of the model's size, with ``wire.statistics``.
+    optimizers. The server's ``c`` is the weighted mean of ``c_i`` over all clients.
+
+    Bytes: As ``fedavg``, but both directions carry a second tensor of the model's size, with ``wire.statistics``.
+
+    Checked against: A NumPy loop and a known optimum (``tests/schedules/federated/test_methods.py``).
 
     Attributes:
         weighting: Weight clients ``uniform``-ly, as in the paper, or by their number of ``samples``.

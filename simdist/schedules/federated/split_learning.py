@@ -36,8 +36,15 @@ from simdist.settings import NonNegativeInt
 class SplitLearning(FederatedSchedule):
     """Split learning: clients run the layers before a cut and the server the rest (arXiv 1812.00564, 2004.12088).
 
-    In every step, ``wire.activations`` and ``wire.activation_grads`` cross the cut. The clients' trained parameters are
-    exchanged once per round, as under ``fedavg``. Each side runs its own optimizer and clips its own gradient.
+    Each side runs its own optimizer and clips its own gradient. The clients' optimizer restarts in each round; with
+    plain SGD, one client equals centralized training. Tied weights need a ``tail``.
+
+    Bytes: In every step, ``wire.activations`` and ``wire.activation_grads`` cross the cut, and also the ``tail`` if
+    there is one. The clients' trained parameters are exchanged once per round, as under ``fedavg``. Frozen weights and
+    gradients that nothing needs are never sent. Labels and masks that the server reads are not counted.
+
+    Checked against: Centralized training (``relay``), ``fedavg`` (``splitfed_v1``) and a plain loop
+    (``tests/schedules/federated/test_split_learning.py``).
 
     Attributes:
         cut: The FSDP unit with which the server's part begins, such as ``blocks.2``. If null, the first that leaves

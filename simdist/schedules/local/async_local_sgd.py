@@ -17,14 +17,23 @@ class AsyncLocalSGD(AsyncSettings, LocalSchedule):
     """Asynchronous local SGD: each replica pushes its change to a server when it is done, and pulls new parameters.
 
     All replicas train. One also hosts the server, sharded like its parameters, and answers pushes between its own
-    steps. A push from another replica costs one model in ``wire.outer`` and, unless it is that replica's last, one
-    model back in ``wire.params``. The host's own pushes cost no bytes.
+    steps.
 
     The run uses the same batches, each with the same learning rate, as ``diloco`` with equal ``steps`` and mesh. The
     batches of each synchronous replica form a stream, and a replica that has pushed continues the least advanced
     stream, so faster replicas take more steps. Row s of ``steps.parquet`` is written when the server has applied s
     local steps per replica, and evaluates the server's parameters; the rows of one push share its time.
     ``diagnostics.parquet`` records the staleness and length of every push.
+
+    Paper: arXiv 2401.09135.
+
+    Bytes: A push from another replica costs one model in ``wire.outer`` and, unless it is that replica's last, one
+    model back in ``wire.params``. The host's own pushes cost no bytes.
+
+    Deviations: Hosting the server on a training replica and reusing DiLoCo's batches are our choices.
+
+    Checked against: A plain replay, and recorded outputs of the delayed Nesterov optimizer in utnslab/halos
+    (``tests/schedules/test_async_local_sgd.py``).
     """
 
     name: str = "async_local_sgd"

@@ -19,8 +19,18 @@ class DesLoc(MomentSchedule):
 
     Three equal periods give Local Adam. Any optimizer works: it declares its moments
     (:meth:`simdist.optimizers.base.Rule.describe_moments`), and the rest of its state, such as a low-rank basis, stays
-    local. Parameters are sent as changes, according to ``wire.outer`` and ``compression.replicas``. First moments use
-    ``wire.grads`` and second moments ``wire.statistics``.
+    local.
+
+    Paper: arXiv 2505.22549.
+
+    Bytes: One model all-reduced in each of the three periods. Parameters are sent as changes, according to
+    ``wire.outer`` and ``compression.replicas``. First moments use ``wire.grads`` and second moments
+    ``wire.statistics``; both bypass the compressor.
+
+    Deviations: ``bound_momentum`` is our addition.
+
+    Checked against: Recorded outputs of the author's torchtitan fork, and a plain loop
+    (``tests/schedules/test_moment_methods.py``).
 
     Attributes:
         every: Steps between averages of the parameters (K_x in the paper).

@@ -28,6 +28,12 @@ class DiLoCo(OuterLoopSchedule):
     ``wire.outer`` and ``compression.replicas``. All replicas continue from the updated parameters and keep their inner
     optimizer state. Evaluation uses the mean of the replicas unless ``evaluation.of`` is set.
 
+    Paper: arXiv 2311.08105. Its InnerOpt is ``optimizer``, and its OuterOpt is ``outer``.
+
+    Bytes: One model all-reduced per round.
+
+    Checked against: A plain loop of torch optimizers (``tests/schedules/test_diloco.py``).
+
     Attributes:
         every: Steps between synchronizations (H in the paper, which uses 500).
         outer: The outer optimizer, run at a constant learning rate. Any optimizer works; settings given without a

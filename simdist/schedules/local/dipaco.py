@@ -31,9 +31,14 @@ class DiPaCo(DiLoCo):
     """DiPaCo: each replica trains one path, and each module runs DiLoCo among its paths (arXiv 2403.10616).
 
     The model is divided into levels, each with several experts that start from the same weights. A path takes one
-    expert per level, and trains on its replicas' part of ``workload.partition``. There is no router: ``val_loss`` is
-    the mean of the paths' losses on all validation data. The final model is path 0, and path p is saved beside it
-    as ``model/path<p>.safetensors``.
+    expert per level, and trains on its replicas' part of ``workload.partition``.
+
+    Bytes: Each module all-reduced per round, among the replicas whose paths share it.
+
+    Deviations: There is no router: ``val_loss`` is the mean of the paths' losses on all validation data. The final
+    model is path 0, and path p is saved beside it as ``model/path<p>.safetensors``.
+
+    Checked against: A plain loop (``tests/schedules/test_dipaco.py``).
 
     Attributes:
         every: Steps between outer steps.

@@ -37,7 +37,7 @@ class ElasticSchedule(LocalSchedule):
     """Base class for local-update schedules whose replicas may leave, crash and join.
 
     Attributes:
-        membership: Replicas that leave, crash and join (docs/schedules.md). If null, all are always present.
+        membership: Replicas that leave, crash and join (docs/catalogue.md#membership). If null, all are always present.
     """
 
     membership: Membership | None = None

@@ -22,6 +22,10 @@ class LocalSGD(OuterLoopSchedule):
     Any optimizer works, and its state stays local. Replicas send their change since the last average, according to
     ``wire.outer`` and ``compression.replicas``.
 
+    Bytes: One model all-reduced per round, and per step of the ``warmup``.
+
+    Checked against: A plain loop (``tests/schedules/test_outer_loop_methods.py``).
+
     Attributes:
         every: Steps between synchronizations.
         warmup: Number of initial steps in which replicas average their gradients instead, as in post-local SGD (arXiv

@@ -28,8 +28,12 @@ class LookaheadState(NamedTuple):
 class Lookahead(Periodic, Schedule):
     """Lookahead: synchronous training that periodically steps back toward slow weights (arXiv 1907.08610).
 
-    Every ``every`` steps, ``slow <- slow + alpha (x - slow)`` and ``x <- slow``. It sends the same bytes as
-    ``every_step``. Its low-communication form is ``diloco`` with ``outer: {name: sgd, lr: alpha}``.
+    Every ``every`` steps, ``slow <- slow + alpha (x - slow)`` and ``x <- slow``. Its low-communication form is
+    ``diloco`` with ``outer: {name: sgd, lr: alpha}``.
+
+    Bytes: As ``every_step``.
+
+    Checked against: ``diloco`` on one replica (``tests/schedules/test_outer_loop_methods.py``).
 
     Attributes:
         every: Fast steps per slow step (k in the paper).

@@ -50,11 +50,18 @@ class MTDAO(FilterSchedule, MomentSchedule):
     In place of AdamW, also as an auxiliary optimizer, this runs the paper's ADOPT with AdamW's ``lr``,
     ``weight_decay``, ``betas[1]`` and ``eps``; the momenta replace ``betas[0]``. The gradient of step t is first
     divided by ``max(sqrt(v), eps)``, with the second moment v of step t - 1, and clamped to ``(t - 1)^(1/4)`` in
-    magnitude. Step 1 sets v to the squared gradient and has direction zero. The author's code defaults to a
-    ``betas[1]`` of 0.9999.
+    magnitude. Step 1 sets v to the squared gradient and has direction zero.
 
     Any other optimizer receives the direction as its gradient, so SGD and Muon without momentum of their own give the
     quasi-hyperbolic forms of these. A momentum that it does have is averaged with the parameters.
+
+    Paper: arXiv 2510.05361.
+
+    Bytes: One model all-reduced for the parameters and one for each moment; three per round by default.
+
+    Deviations: The author's code defaults to a ``betas[1]`` of 0.9999.
+
+    Checked against: Recorded outputs of the author's torchtitan fork (``tests/schedules/test_moment_methods.py``).
 
     Attributes:
         every: Steps between averages of the parameters (K_x in the paper).

@@ -18,9 +18,15 @@ class MuLoCo(CompressedDiLoCo):
     """MuLoCo: DiLoCo with Muon inside and a 2-bit outer gradient with error feedback (arXiv 2505.23725).
 
     The inner optimizer is the scenario's, so set ``optimizer.name: muon``. The period, outer optimizer and residual
-    decay default to those of the compressed example in facebookresearch/MuLoCo. The paper compares several compressors;
-    the default one and its bucket size are our choice. With error feedback, that code applies the outer learning rate
-    twice, so its 0.8 corresponds to ``outer.lr: 0.64`` here.
+    decay default to those of the compressed example in facebookresearch/MuLoCo.
+
+    Bytes: As ``diloco``, at about 2.25 bits per parameter by default.
+
+    Deviations: The paper compares several compressors; the default one and its bucket size are our choice. With error
+    feedback, that code applies the outer learning rate twice, so its 0.8 corresponds to ``outer.lr: 0.64`` here.
+
+    Checked against: ``diloco`` with the same compressor (``tests/schedules/test_outer_loop_methods.py``). Only the
+    quantizer, ``minmax``, is compared with the authors' code.
 
     Attributes:
         every: Steps between synchronizations.

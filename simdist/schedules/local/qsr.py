@@ -20,6 +20,12 @@ class QSR(OuterLoopSchedule):
     A round that starts at learning rate g has ``max(every, floor((alpha / g)^power))`` steps, or ``every`` steps during
     the learning rate warmup. The last round ends with the run. The rule needs a decaying ``lr_schedule``.
 
+    Bytes: One model all-reduced per round.
+
+    Deviations: The default of ``alpha`` is our choice.
+
+    Checked against: Synchronization steps recorded from hmgxr128/QSR (``tests/schedules/test_outer_loop_methods.py``).
+
     Attributes:
         every: Minimum number of steps between synchronizations (H_base in the paper).
         alpha: The growth coefficient, in the units of ``optimizer.lr``. The paper tunes it; null selects the value at

@@ -35,6 +35,14 @@ class SAVIC(FilterSchedule):
     the directions, with AdamW's ``lr``, ``weight_decay`` and ``betas[0]``. Any other optimizer receives the direction
     as its gradient; ``sgd`` then needs a learning rate like Adam's.
 
+    Paper: arXiv 2406.00846.
+
+    Bytes: Two models all-reduced per round: the statistic and the parameters.
+
+    Deviations: ``clip`` and refreshing D in a round's first step are our choices. There is no Hessian-based variant.
+
+    Checked against: A plain loop (``tests/schedules/test_moment_methods.py``).
+
     Attributes:
         every: Steps per round.
         statistic: ``mean_square`` averages the squared gradients, sent as ``wire.statistics``. ``squared_mean`` squares

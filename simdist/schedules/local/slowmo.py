@@ -22,6 +22,10 @@ class SlowMo(OuterLoopSchedule):
     ``x <- x - lr g u``. Unlike DiLoCo's, the momentum u is in gradient units, so its effect decays with the learning
     rate.
 
+    Bytes: One model all-reduced per round.
+
+    Checked against: Recorded outputs of fairscale, and a plain loop (``tests/schedules/test_outer_loop_methods.py``).
+
     Attributes:
         every: Steps between synchronizations (tau in the paper).
         momentum: The slow momentum (beta).

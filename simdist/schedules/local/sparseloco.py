@@ -16,8 +16,15 @@ from simdist.settings import PositiveInt
 class SparseLoCo(CompressedDiLoCo):
     """SparseLoCo: local steps, then 2-bit top-k of the parameter change with error feedback (arXiv 2508.15706).
 
-    The decaying error-feedback residual takes the place of DiLoCo's outer momentum. The sparse messages are
-    all-gathered, so the bytes per worker grow with the number of replicas.
+    The decaying error-feedback residual takes the place of DiLoCo's outer momentum.
+
+    Bytes: About ``14 k`` bits per 4,096 matrix elements and round. The messages are all-gathered, so the bytes per
+    worker grow with the number of replicas.
+
+    Deviations: Those of the compressor docs/aggregation.md#sparseloco.
+
+    Checked against: ``local_sgd`` with that compressor (``tests/schedules/test_outer_loop_methods.py``). Only the
+    compressor is compared with the authors' code.
 
     Attributes:
         every: Steps between synchronizations.

@@ -24,9 +24,13 @@ from simdist.settings import PositiveFloat, PositiveInt
 class SPARTA(OuterLoopSchedule):
     """SPARTA: after every step, replicas average a small random subset of their parameters.
 
-    A worker whose shards have d elements averages ``ceil(fraction d)`` of them in one all-reduce. All workers derive
-    the positions from the seed, so these are never sent. The values are sent as changes from their last common value,
-    according to ``wire.outer``.
+    Paper: <https://openreview.net/forum?id=stFPf3gzq1>.
+
+    Bytes: A worker whose shards have d elements averages ``ceil(fraction d)`` of them in one all-reduce. All workers
+    derive the positions from the seed, so these are never sent. The values are sent as changes from their last common
+    value, according to ``wire.outer``.
+
+    Checked against: A plain loop (``tests/schedules/test_sparta.py``).
 
     Attributes:
         fraction: Share of the parameters in each exchange (p in the paper). The default is EXO Gym's.

@@ -40,8 +40,15 @@ class StreamingDiLoCo(DiLoCo):
 
     As in torchft, fragment p of F is merged after step ``floor(every (p + 1) / F)`` of each round. Its parameter change
     is sent ``delay`` steps earlier, without blocking. The merge waits for the transfer, steps the fragment's outer
-    optimizer and sets ``local <- alpha local + (1 - alpha) global``. The bytes per round equal DiLoCo's. The paper
-    also sends four bits per element: ``wire.outer: fp4_e3m0``.
+    optimizer and sets ``local <- alpha local + (1 - alpha) global``. To hide the transfers, raise ``delay`` until
+    ``exposed_comm_seconds`` vanishes.
+
+    Bytes: One model all-reduced per round, in F parts. The paper also sends four bits per element:
+    ``wire.outer: fp4_e3m0``.
+
+    Deviations: The defaults of ``fragments`` and ``alpha`` are our choices.
+
+    Checked against: Recorded outputs of torchft (``tests/schedules/test_outer_loop_methods.py``).
 
     Attributes:
         every: Steps between two synchronizations of the same fragment.

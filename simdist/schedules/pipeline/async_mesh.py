@@ -28,7 +28,16 @@ class AsyncMesh(AsyncSchedule, PeerSchedule):
 
     After an update, a worker starts an all-reduce of the next ``fraction`` of its shards, in a seeded rotation and
     encoded with ``wire.params``. ``delay`` exchanges later it replaces those weights w by their stale mean a, plus a
-    correction for their drift since then, ``d = w - w_sent``. Optimizer states stay local.
+    correction for their drift since then, ``d = w - w_sent``. Optimizer states stay local, and the final model is the
+    mean of the replicas.
+
+    Paper: arXiv 2601.22442.
+
+    Bytes: As ``pipeline`` between stages. Replicas all-reduce ``fraction`` of a model per exchange, and no gradients.
+
+    Deviations: The start of the drift's moving average and the cosine of its rate are our choices.
+
+    Checked against: A plain loop (``tests/schedules/pipeline/test_asynchronous.py``).
 
     Attributes:
         fraction: Share of a stage's parameters in each exchange (p in the paper).

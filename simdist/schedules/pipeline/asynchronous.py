@@ -137,6 +137,14 @@ class AsyncPipeline(AsyncSchedule):
     Stage s of P (from 0) keeps P - s micro-batches in flight and updates after every K = ``accumulate`` backward
     passes, so its gradients are ``floor((P - 1 - s) / K)`` updates old, or one more for a step's first micro-batches.
     Replicas average each stage's gradients before the update. ``clip_grad_norm`` limits each stage's own norm.
+
+    The paper's method has K = 1, and another optimizer gives PipeDream. ``diagnostics.every`` records the age of the
+    gradients as ``weight_delay``, and a plan counts the memory of ``stash`` as ``stashed_weights``. Validation uses
+    each stage's weights after the same number of updates.
+
+    Bytes: As ``pipeline``.
+
+    Checked against: A plain loop with delayed weights (``tests/schedules/pipeline/test_asynchronous.py``).
     """
 
     name: str = "async_pipeline"

@@ -40,9 +40,23 @@ class Sentinel(PipelineSchedule):
     """SENTINEL-style pipeline: compares each message between stages with an EMA, and bans workers that deviate.
 
     A trusted verifier at the receiver flags a message if one of four distances to the EMA leaves
-    ``[Q1 - kappa * IQR, Q3 + kappa * IQR]`` of the recent distances, and substitutes the EMA. Routes are fixed, so a
-    banned worker is replaced by an honest one from the next step on, at no cost. The rules for kappa and for strikes
-    are our choice.
+    ``[Q1 - kappa * IQR, Q3 + kappa * IQR]`` of the recent distances, and substitutes the EMA. The EMA is per feature,
+    and the distances are L1, L2, sliced Wasserstein and sign flips. Runs report the ``detection_precision``,
+    ``detection_recall`` and ``detection_f1`` of the bans. A short ``warmup`` leaves the thresholds wide: corrupted
+    activations can then pass, and the honest worker that returns their gradients is banned instead.
+
+    Paper: arXiv 2603.03592.
+
+    Bytes: As ``pipeline``, plus control messages. With W workers per stage, M micro-batches and T tensors of H features
+    in total, each boundary and direction adds ``W (M + 1)`` bytes of flags per step, and
+    ``4 (W - 1) (W M (4 T + 1) + 2 H)`` to pool the statistics on rings.
+
+    Deviations: Routes are fixed, so a banned worker is replaced by an honest one from the next step on, at no cost. The
+    rules for kappa and for strikes are our choice, because the paper's are unconfirmed. A step that flags most of a
+    stage counts as drift and gives no strikes. The paper's collapse of detection without an EMA is not reproduced.
+
+    Checked against: ``pipeline`` when nobody attacks, and the formulas of the attacks and distances
+    (``tests/schedules/pipeline/test_sentinel.py``).
 
     Attributes:
         attack: The workers that corrupt their messages, and how. Null if all are honest.

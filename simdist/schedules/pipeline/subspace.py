@@ -41,7 +41,21 @@ class Subspace(PipelineSchedule):
     sends ``x R`` and the token ids, and receives the gradient as ``g R``, without loss. R stays the same for the run.
 
     The output of the last stage crosses no link, so its blocks keep their full rank. Without stages, the last block
-    does.
+    does. The model thus depends on the last split point. Gradients are projected before reduction and clipping, and
+    weights after each update. The saved model is an ordinary one.
+
+    It needs ``byte_gpt``, ``decoder`` or a task with ``describe_residual_stream()``, without ``mesh.tensor``.
+
+    Paper: arXiv 2506.01260.
+
+    Bytes: Per token and boundary, ``rank`` elements each way and a token id of 1, 2 or 4 bytes forward. In each step,
+    shards all-reduce ``rank`` elements per column of the constrained weights, and replicas one model.
+
+    Deviations: The paper's basis refresh and modified AdamW are not implemented. PluralisResearch/ProtocolNanoGPT has
+    one block per stage and exempts the last; exempting all blocks of a longer last stage is our choice.
+
+    Checked against: ``pipeline`` at full rank, and the uncompressed activations
+    (``tests/schedules/pipeline/test_subspace.py``).
 
     Attributes:
         rank: Dimension k of the subspace, at most the model's width. Null is the width / 8, rounded up.

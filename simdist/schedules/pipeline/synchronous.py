@@ -39,7 +39,16 @@ class Pipeline(PipelineSchedule):
     """GPipe or 1F1B: ``accumulate`` micro-batches flow through ``mesh.stages`` stages, which then update together.
 
     The gradients are those of the unsplit model. With P equal stages, M micro-batches and free transfers, workers idle
-    for ``(P - 1) / (M + P - 1)`` of a step in either order.
+    for ``(P - 1) / (M + P - 1)`` of a step in either order. Stage s (from 0) keeps the activations of M micro-batches
+    under GPipe, and of ``min(M, P - s)`` under 1F1B. See docs/pipelines.md#stages.
+
+    Paper: arXiv 1811.06965, 2104.04473.
+
+    Bytes: Per boundary, micro-batch and worker, the activations forward and their gradients backward: ``batch`` x
+    ``context`` x ``width`` elements each for a decoder. Replicas all-reduce one model per step.
+
+    Checked against: The unsplit model (``tests/schedules/pipeline/test_synchronous.py``) and
+    ``torch.distributed.pipelining`` (``tests/schedules/pipeline/test_torch_pipelining.py``).
     """
 
     name: str = "pipeline"

@@ -37,6 +37,22 @@ class UPM(Periodic, PipelineSchedule):
     rewrites its weights and optimizer moments for the residual stream ``x T``. The model's function does not change.
     Norm gains are frozen at one. The saved model is an ordinary one, in the original basis.
 
+    First moments transform like gradients, and elementwise second moments by the squared coefficients. Other state,
+    such as low-rank bases and compression residuals, is unchanged. Orthogonal morphs do not affect SGD, nor Muon except
+    for its AdamW parameters.
+
+    It needs ``byte_gpt``, ``decoder`` or a task with ``describe_residual_stream()``, without tied embeddings or
+    ``mesh.tensor``.
+
+    Paper: arXiv 2605.23464.
+
+    Bytes: As ``pipeline``, plus ``width^2`` elements per morph, boundary and replica. The next stage's shards
+    all-gather T, and the output weights with their moments.
+
+    Deviations: Changing a whole stage's basis, instead of keeping skip matrices, is our choice.
+
+    Checked against: Training without morphs (``tests/schedules/pipeline/test_upm.py``).
+
     Attributes:
         every: Steps between morphs.
         epsilon: The logarithms of T's singular values are uniform in [-epsilon, epsilon], less their mean. With 0, T

@@ -54,6 +54,28 @@ class GradientCoding(ServerSchedule):
     s + 1 replicas' batches and sends one linear combination of them. The server decodes the mean of all n gradients
     from the first results that determine it, and sends the new parameters, which make the stragglers drop their work.
 
+    Decoding the ``cyclic`` code amplifies rounding and codec errors, more so with many workers, so avoid a lossy
+    ``wire.grads``. With the ``fractional`` code, the model is bitwise independent of who straggles.
+
+    Each worker processes a share ``(s + 1) / n`` of a step's data, its load. The ``sequential`` schemes tolerate lambda
+    stragglers in any W rounds, each for a span of B rounds. SR-SGC has ``s = ceil(B lambda / (W - 1 + B))``. M-SGC has
+    the load ``(lambda + 1) (W - 1 + B) / (n U)`` with ``U = B + (W - 1) (lambda + 1)``, and needs ``accumulate`` to be
+    a multiple of U, or of W - 1 if lambda = n. M-SGC alone cannot tolerate a worker that is always slow.
+
+    Bytes: Per step, one model to each worker and one back from each that finishes, or ``W - 1 + B`` under M-SGC.
+
+    Deviations: These details are our choices:
+
+    - The sequential paper trains several models in turn. simdist trains one, so each gradient is exact for parameters
+      that are T steps old (see ``sequential.scheme``). This can call for a lower learning rate.
+    - A sequential round waits for all workers until ``1 + patience`` times the fastest one's duration, and then only
+      until the scheme tolerates those still missing.
+    - Stragglers drop their work at the next FSDP unit, and send nothing for it.
+    - Buffers come from the first worker's batch, as under DDP, and count as traffic.
+
+    Checked against: A plain loop, every set of survivors of small codes, and assignments recorded from
+    mamaj/Sequential-Gradient-Coding (``tests/schedules/test_gradient_coding.py``).
+
     Attributes:
         code: ``cyclic`` repetition needs any n - s results. ``fractional`` repetition needs one from each group of
             s + 1 workers and does not amplify rounding errors, but s + 1 must divide n.

@@ -27,9 +27,17 @@ class MoNNA(PeerSchedule):
     """MoNNA: after each local step, a replica averages the parameters nearest to its own (arXiv 2209.10931).
 
     Each of the R replicas takes an optimizer step, all-gathers the parameters in ``wire.params``, and keeps the mean of
-    the R - f that are nearest to its own, which are among them. The paper's optimizer is ``sgd`` with momentum 0.99.
+    the R - f that are nearest to its own, which are among them. Distances span all shards and stages. The paper's
+    momentum beta (0.99) and step size gamma are ``sgd`` with ``momentum: beta`` and ``lr: gamma (1 - beta)``.
     ``attack`` corrupts the parameters that the attackers' replicas broadcast. Losses, drift and the final model cover
     the honest replicas only.
+
+    Bytes: One model to every other replica per step.
+
+    Deviations: An attacker sends the same vector to all peers, whereas the paper also allows different ones.
+
+    Checked against: A plain loop whose averaging matches recorded outputs of byzfl 0.0.11
+    (``tests/schedules/test_monna.py``).
 
     Attributes:
         faulty: f, the number of replicas assumed to be Byzantine. It must be less than R/2; null uses the largest such

@@ -1,0 +1,111 @@
+"""The generated reference: its pages are current, and each method's entry is complete."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from simdist.codecs import codecs
+from simdist.commands.list_command import CATALOG_FILE, render_catalog
+from simdist.commands.reference import COMPONENT_CHAPTERS, NO_EFFECT_CONDITIONS, render_pages, render_reference
+from simdist.commands.reference_combinations import describe_combinations
+from simdist.commands.reference_entries import render_docstring, render_entries
+from simdist.commands.shell_completion import scenario_keys
+from simdist.scenario import ATTACK, COMPRESSION, OPTIMIZER, SCHEDULE, Scenario
+from simdist.scenario.privacy import NOISE
+from simdist.scenario.schema_docs import describe_settings
+from simdist.settings import Settings
+
+DOCS = Path(__file__).parents[1] / "docs"
+
+
+def list_classes(*kinds):
+    return [cls for kind in kinds for _, cls in kind.load_registry().items()]
+
+
+METHODS = [*list_classes(OPTIMIZER, SCHEDULE, COMPRESSION), *(cls for _, cls in codecs.items())]
+
+
+def test_generated_files_are_current():
+    """Run ``make reference`` if this fails."""
+    pages = {"reference.md": render_reference(), **render_pages()}
+    assert [name for name, text in pages.items() if (DOCS / name).read_text("utf-8") != text] == []
+    assert json.loads(CATALOG_FILE.read_text("utf-8")) == json.loads(render_catalog())
+
+
+def test_every_method_gives_its_paper_and_bytes():
+    entries = {cls: render_docstring(cls) for cls in METHODS}
+    assert [cls for cls, text in entries.items() if not re.search(r"\A.*arXiv|\*\*Paper:", text)] == []
+    assert [cls for cls, text in entries.items() if "**Bytes:**" not in text] == []
+
+
+def test_every_method_names_its_tests_and_only_commits_that_they_record():
+    recorded = (DOCS.parent / "tests/optimizers/recorded_outputs.py").read_text("utf-8")
+    for cls in [*METHODS, *list_classes(ATTACK, NOISE)]:
+        claim = render_docstring(cls).partition("**Checked against:**")[2]
+        tests = "".join((DOCS / path).read_text("utf-8") for path in re.findall(r"\((\.\./tests/\S+\.py)\)", claim))
+        assert "def test_" in tests, cls
+        assert all(commit in tests + recorded for commit in re.findall(r"\b[0-9a-f]{7}\b", claim)), cls
+
+
+def test_every_setting_is_documented():
+    classes = {Scenario, *METHODS, *list_classes(*(kind for *_, kind in COMPONENT_CHAPTERS))}
+    assert [(cls.__name__, key.name) for cls in classes for key in describe_settings(cls) if not key.meaning] == []
+
+
+def test_weight_decay_defaults_to_zero():
+    assert {cls.model_fields["weight_decay"].default for cls in list_classes(OPTIMIZER)} == {0.0}
+
+
+def test_keys_without_effect_exist():
+    keys = {key.name for key in describe_settings(Scenario)} | {key.partition("=")[0] for key in scenario_keys()}
+    assert NO_EFFECT_CONDITIONS.keys() <= {*keys, "schedule.outer"}
+
+
+def test_inherited_setting_is_described_once_and_keeps_each_default():
+    class Shared(Settings):
+        """A base class.
+
+        Attributes:
+            rank: number of columns.
+        """
+
+        rank: int = 1
+
+    class Same(Shared):
+        pass
+
+    class Wider(Shared):
+        rank: int = 8
+
+    page = "\n".join(render_entries({"same": Same, "wider": Wider}, Settings, {"same": "", "wider": ""}, level=2))
+    _, same, wider, shared = page.split("\n## ")
+    assert page.count("number of columns") == shared.count("| `rank` | integer | 1 |") == 1
+    assert [("(#shared)" in entry, "`rank: 8`" in entry) for entry in (same, wider)] == [(True, False), (True, True)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "rejected", "accepted", "partner"),
+    [
+        (OPTIMIZER, "optimizer", "muon", "adamw", "`mesh.tensor`"),
+        (OPTIMIZER, "optimizer", "sam", "sgd", "`dfedsam`"),
+        (COMPRESSION, "compression.replicas", "ef21", "error_feedback", "`noloco`"),
+        (ATTACK, "attack", "a_little", "sign_flip", "`async_server`"),
+        (SCHEDULE, "schedule", "fedavg", "diloco", "`mesh.stages`"),
+        (SCHEDULE, "schedule", "async_server", "async_pipeline", "retimed"),
+    ],
+)
+def test_entry_lists_only_its_own_conflicts(kind, key, rejected, accepted, partner):
+    registry = kind.load_registry()
+    assert partner in describe_combinations(registry.get(rejected), key)
+    assert partner not in describe_combinations(registry.get(accepted), key)
+
+
+def test_api_page_renders_sphinx_roles():
+    griffe = pytest.importorskip("griffe")
+    source = 'class A:\n    """:meth:`run` and :class:`~other.B`"""\n    def run(self): ...'
+    extensions = griffe.load_extensions(str(DOCS / "sphinx_roles.py"))
+    with griffe.temporary_visited_package("pkg", {"__init__.py": source}, extensions=extensions) as package:
+        links = re.findall(r'identifier="(\S+)" optional>`(\w+)`', package["A"].docstring.value)
+    assert links == [("pkg.A.run", "run"), ("other.B", "B")]
