@@ -1,4 +1,4 @@
-"""The figures of docs/scenarios.md, from the scenarios as they stand: python -m analysis.gallery (some minutes)."""
+"""The figures of docs/example_results.md, from the current scenarios: python -m analysis.gallery (some minutes)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Estimated encoding and factorization times are close to published measurements and match ``docs/costs.md``."""
+"""Estimated encoding and factorization times are close to published measurements and match their README."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.timing.compute.codec_profiles import load_codec_times
 
-PAGE = Path(__file__).parents[2] / "docs/costs.md"
+PAGE = Path(__file__).parents[2] / "analysis/fidelity/published/README.md"
 
 
 def test_estimates_are_near_what_was_measured() -> None:

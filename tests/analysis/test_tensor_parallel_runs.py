@@ -14,7 +14,7 @@ def test_the_stored_errors_cover_the_published_runs_and_match_the_docs():
     runs = [(table, run) for table in read_tables() for run in table.runs if run.not_priced is None]
     assert list(stored.run) == [run.run for _, run in runs]
     assert list(stored.seconds) == pytest.approx([convert_to_seconds(*pair) for pair in runs], abs=1e-4)
-    page = (HERE.parents[2] / "docs" / "tensor_parallelism.md").read_text("utf-8")
+    page = (HERE / "README.md").read_text("utf-8")
     assert all(f"| {' | '.join(row)} |" in page for row in tabulate(stored))
 
 

@@ -1,4 +1,4 @@
-"""Spectral and low-rank methods at realistic sizes in low precision, against float64 (docs/precision.md)."""
+"""Spectral and low-rank methods at realistic sizes in low precision, against float64 (docs/catalogue.md)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Compare simdist's encoding and factorization times with measurements.
 
-Prints the tables of docs/costs.md: published kernel times, PyTorch's DDP hooks on CPU, and the estimates for all codecs
+Prints the tables of its README.md: published kernel times, PyTorch's DDP hooks on CPU, and the estimates for all codecs
 and compressors. ``--measure`` first times the hooks on this machine if ``here.csv`` is missing.
 """
 

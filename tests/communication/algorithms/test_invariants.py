@@ -250,9 +250,8 @@ def test_smaller_tree_chunks_are_pipelined_over_more_rounds() -> None:
     ],
     ids=lambda value: value.name if isinstance(value, Plan) else None,
 )
-def test_bytes_and_rounds_match_the_documented_examples(
+def test_bytes_and_rounds_match_worked_examples(
     plan: Plan, op: str, payload: int, rounds: int, sent: tuple[int, ...]
 ) -> None:
-    """The table of docs/collectives.md."""
     assert plan.sent(op, payload, len(sent)) == sent
     assert sum(repeat for _, repeat in plan.rounds(op, payload, len(sent))) == rounds
