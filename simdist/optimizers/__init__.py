@@ -4,7 +4,7 @@ from simdist.optimizers.ada_orth_dion import AdaOrthDion
 from simdist.optimizers.adadion import AdaDionV1, AdaDionV2
 from simdist.optimizers.adadion_v3 import AdaDionV3
 from simdist.optimizers.adamw import AdamW
-from simdist.optimizers.base import MeshShape, Rule, Stack, optimizers
+from simdist.optimizers.base import Closure, Decay, MeshShape, Rule, Stack, StepInputs, optimizers
 from simdist.optimizers.dion import Dion
 from simdist.optimizers.dion2 import Dion2
 from simdist.optimizers.dion3 import Dion3
@@ -36,6 +36,8 @@ __all__ = [
     "AdaOrthDion",
     "AdamW",
     "Assignment",
+    "Closure",
+    "Decay",
     "Dion",
     "Dion2",
     "Dion3",
@@ -55,6 +57,7 @@ __all__ = [
     "Rule",
     "Signum",
     "Stack",
+    "StepInputs",
     "optimizers",
     "stacks",
 ]

@@ -10,8 +10,8 @@ microsoft/dion).
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Annotated, Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 from pydantic import AfterValidator
 from torch import Tensor
@@ -48,6 +48,22 @@ class StepInputs(NamedTuple):
     state: Any
 
 
+class Closure(Protocol):
+    """The loss of a step's batches, averaged over the workers that share the update. Its time and bytes count."""
+
+    async def average_loss(self) -> Tensor:
+        """Return the loss before the update, ``[...]``. Each mesh axis all-reduces one number."""
+
+    async def multiply_hessian(
+        self, make: Callable[[str, tuple[int, ...]], Tensor]
+    ) -> dict[Stack, tuple[Tensor, Tensor]]:
+        """Return each stack's rows of a vector z and of the exact product Hz, which is reduced like a gradient.
+
+        Args:
+            make: returns the part of z for a parameter's name and unsharded shape, the same on all workers.
+        """
+
+
 class Rule(Settings, ABC):
     """Base class for optimizers; its fields are the hyperparameters.
 
@@ -77,6 +93,8 @@ class Rule(Settings, ABC):
     adapts_costs: ClassVar[bool] = False
     #: Whether the step size starts tiny and grows with the distance from a stored copy of the initial parameters.
     keeps_origin: ClassVar[bool] = False
+    #: Whether the update needs the loss or its Hessian, and so :meth:`prepare_with_closure`.
+    needs_closure: ClassVar[bool] = False
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
@@ -175,6 +193,10 @@ class Rule(Settings, ABC):
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
         """Return the ``state`` to pass to each :meth:`update` of a step, given all stacks that use this optimizer."""
         return [one.state for one in inputs]
+
+    async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
+        """Replace :meth:`prepare_step` in an optimizer that sets :attr:`needs_closure`."""
+        return await self.prepare_step(inputs, worker)
 
     @abstractmethod
     async def update(

@@ -9,9 +9,10 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import to_matmul_dtype
+from simdist.errors import InputError
 from simdist.linalg.blockwise import has_blocks
 from simdist.linalg.costs import Cost
-from simdist.optimizers.base import StepInputs
+from simdist.optimizers.base import Closure, StepInputs
 from simdist.optimizers.param_groups import Assignment
 from simdist.program import Worker
 from simdist.program.program import Donation
@@ -45,13 +46,23 @@ async def prepare_updates(
     grads: Sequence[Tensor],
     states: Sequence[Any],
     worker: Worker,
+    closure: Closure | None = None,
 ) -> list[Any]:
     """Return each stack's state for :func:`apply_update`, after :meth:`Rule.prepare_step` where that is needed."""
     prepared = list(states)
-    for rule in dict.fromkeys(a.rule for a in assignments if a.rule.couples_stacks):
+    for rule in dict.fromkeys(a.rule for a in assignments if a.rule.couples_stacks or a.rule.needs_closure):
         indices = [i for i, a in enumerate(assignments) if a.rule == rule]
         inputs = [StepInputs(assignments[i].stack, params[i], grads[i], states[i]) for i in indices]
-        results = await rule.prepare_step(inputs, worker.labelled("optimizer", "all parameters", method=rule.name))
+        labeled = worker.labelled("optimizer", "all parameters", method=rule.name)
+        if not rule.needs_closure:
+            results = await rule.prepare_step(inputs, labeled)
+        elif closure is not None:
+            results = await rule.prepare_with_closure(inputs, closure, labeled)
+        else:
+            raise InputError(
+                f"got the optimizer {rule.name!r}, which needs the loss, where only a gradient is known; expected an "
+                "optimizer such as sgd"
+            )
         for i, state in zip(indices, results, strict=True):
             prepared[i] = state
     return prepared

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from simdist.parallelism.layout import Values
+from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker
 
 Buffers = dict[str, Tensor]
@@ -41,3 +43,19 @@ async def synchronised(changing: Buffers, constant: Mapping[str, Tensor], worker
             if name in changing:
                 synced[name] = part.reshape((*part.shape[:-1], *x.shape[lead:]))
     return synced
+
+
+async def broadcast_modified_params(
+    worker: Worker, pieces: tuple[Piece, ...], local: Values, before: Values, after: Values
+) -> Values:
+    """Return the ``local`` shards of ``pieces`` with worker 0's changes from the full ``before`` to ``after``."""
+    shards, mesh = {}, worker.mesh.measuring()
+    for piece in pieces:
+        current = await mesh.shards.broadcast(await mesh.replicas.broadcast(after[piece.name], 0), 0)
+        rows = [
+            piece.local(worker.mesh.shards.share(piece.chunks(x, mesh.shards.size), -2).squeeze(-2))
+            for x in (before[piece.name], current)
+        ]
+        # Keep unchanged elements at full precision instead of taking their compute-dtype copies.
+        shards[piece.name] = torch.where(rows[0] == rows[1], local[piece.name], rows[1].to(local[piece.name].dtype))
+    return shards

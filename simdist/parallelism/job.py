@@ -21,7 +21,7 @@ from simdist.parallelism.local_step import GradientRule, GradientTransform
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
 from simdist.parallelism.privacy.mechanism import GaussianMechanism
-from simdist.program import MeshShape
+from simdist.program import MeshShape, Worker
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
 
 #: The model to evaluate when replicas differ: their mean, each replica separately, or both.
@@ -115,9 +115,9 @@ class Job:
         """The transform that clips each example's gradient and adds noise, if any."""
         return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
 
-    def add_transform(self, transform: GradientTransform) -> Job:
-        """Return the job with ``transform`` after its other ones."""
-        return replace(self, transforms=(*self.transforms, transform))
+    def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
+        """Return the job with ``transform`` after its other ones, or ``first``, so that privacy applies to it."""
+        return replace(self, transforms=(transform, *self.transforms) if first else (*self.transforms, transform))
 
     @property
     def stage(self) -> StageTask | None:
@@ -250,6 +250,11 @@ class Job:
             self.attack,
             self.clips_before_averaging,
         )
+
+    async def simulate_passes(self, worker: Worker, what: str, forward: float, backward: float = 0.0) -> None:
+        """Simulate the FLOPs of a method's own passes over so many micro-batches, without communication."""
+        flops = sum(forward * unit.forward_flops + backward * unit.backward_flops for unit in self.task.units)
+        await worker.labelled(what).compute(flops, what, format=self.computes_in)
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""

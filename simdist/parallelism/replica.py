@@ -8,6 +8,7 @@ schedule decides when to synchronize them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -15,16 +16,18 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
-from simdist.optimizers.cost_accounting import apply_update, prepare_updates, select_donation
-from simdist.optimizers.param_groups import Assignment, restore_unused_params
+from simdist.optimizers.base import Closure
 from simdist.parallelism import tensor_parallel
-from simdist.parallelism.buffer_sync import synchronised
+from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
+from simdist.parallelism.closure import StepClosure
 from simdist.parallelism.grad_clipping import clip_gradients
-from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction
+from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Values
 from simdist.parallelism.local_step import GradientHook as GradientHook
-from simdist.parallelism.local_step import GradientRule, apply_rules
+from simdist.parallelism.local_step import GradientRule, GradientTransform, apply_rules
+from simdist.parallelism.optimizer_step import MAX_CONCURRENT_BATCHES as MAX_CONCURRENT_BATCHES
+from simdist.parallelism.optimizer_step import update_stacks
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
@@ -37,10 +40,6 @@ from simdist.program.forward_segment import CostScales
 from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Donation, Report
 from simdist.program.worker import Gradients
-
-#: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
-MAX_CONCURRENT_BATCHES = 3
-
 
 #: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
 TRAINING_FEATURES = frozenset(
@@ -83,6 +82,12 @@ class Replica(ReplicaEvaluation):
         self._initial: Values | None = None
         self.donation: Donation | None = None
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
+
+    def with_transform(self, transform: GradientTransform) -> Replica:
+        """Return a replica that applies ``transform`` before the job's own. It is cheap enough to make in each step."""
+        other, self._initial = copy(self), None
+        other.job = self.job.add_transform(transform, first=True)
+        return other
 
     @uniform
     async def start(self, worker: Worker) -> WorkerState:
@@ -151,12 +156,19 @@ class Replica(ReplicaEvaluation):
             memories = moved.memories
             return grads
 
+        async def rerun(transform: GradientTransform) -> Values:
+            other = self.with_transform(transform)
+            other.reduction = Reduction(self.layout)  # compressors and attacks are for gradients
+            return (await other._run_passes(worker, state._replace(buffers=before), step, data_shard))[1]
+
         if rules := [gradient] if gradient else [one for one in transforms if isinstance(one, GradientRule)]:
             for transform in transforms:
                 transform.allow_further_passes()
             params = self.layout.unstack(state.params)
             reduced = await apply_rules(rules, worker, self.layout, evaluate, params, reduced)
-        return state._replace(memories=memories), StepGradients(reduced, losses)
+        needed = any(a.rule.needs_closure for a in self.layout.assignments)
+        closure = StepClosure(self.job, self.layout, worker, state.params, losses, rerun) if needed else None
+        return state._replace(memories=memories), StepGradients(reduced, losses, closure)
 
     async def apply_gradients(
         self,
@@ -192,7 +204,8 @@ class Replica(ReplicaEvaluation):
         # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
         gradients.losses.clear()
         loss, reached = summarize_losses(job, mean)
-        params, rules = await self.update(updater, state, reduced, reached, step)
+        closure = {"closure": gradients.closure} if gradients.closure else {}  # an override may lack the argument
+        params, rules = await self.update(updater, state, reduced, reached, step, **closure)
         state = await self.advance_average(worker, state._replace(params=params, rules=rules, memories=memories), step)
         if job.measures(step):
             await self.reduction.audit(memories, worker.measuring(True))
@@ -275,16 +288,7 @@ class Replica(ReplicaEvaluation):
 
     async def kept(self, worker: Worker, local: Values, before: Values, after: Values) -> Values:
         """Return the shards of trainable parameters that forward modified in place, updated with worker 0's changes."""
-        shards, mesh = {}, worker.mesh.measuring()
-        for piece in self.bounded:
-            current = await mesh.shards.broadcast(await mesh.replicas.broadcast(after[piece.name], 0), 0)
-            rows = [
-                piece.local(worker.mesh.shards.share(piece.chunks(x, self.layout.mesh.shards), -2).squeeze(-2))
-                for x in (before[piece.name], current)
-            ]
-            # Keep unchanged elements at full precision instead of taking their compute-dtype copies.
-            shards[piece.name] = torch.where(rows[0] == rows[1], local[piece.name], rows[1].to(local[piece.name].dtype))
-        return shards
+        return await broadcast_modified_params(worker, self.bounded, local, before, after)
 
     # -- passes -------------------------------------------------------------------------------------------------------
 
@@ -365,30 +369,13 @@ class Replica(ReplicaEvaluation):
 
     @uniform
     async def update(
-        self, worker: Worker, state: WorkerState, reduced: Values, reached: Values, step: int
+        self,
+        worker: Worker,
+        state: WorkerState,
+        reduced: Values,
+        reached: Values,
+        step: int,
+        closure: Closure | None = None,
     ) -> tuple[list[Tensor], list[Any]]:
         """Update all stacks of same-shape parameters concurrently; return new parameters and optimizer states."""
-        job = self.job
-        stacked = self.layout.stack(reduced)
-        # Free the unstacked gradients early: a cohort holds a copy for each replica if the replicas differ.
-        reduced.clear()
-
-        def named(a: Assignment) -> Worker:
-            # Diagnostics cover only matrices that are split across all shards.
-            handle = a.worker(worker.measuring(job.measures(step) and not a.whole))
-            return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
-
-        states = await prepare_updates(self.layout.assignments, state.params, stacked, state.rules, worker)
-        updates = [
-            apply_update(
-                a, x, grad, rule, job.lr(a.rule, step), named(a), select_donation(self.donation, a, x, reached)
-            )
-            for a, x, grad, rule in zip(self.layout.assignments, state.params, stacked, states, strict=True)
-        ]
-        del stacked
-        results = await together(*updates, at_once=MAX_CONCURRENT_BATCHES if self.layout.batched else None)
-        if reached:
-            before = zip(state.params, state.rules, strict=True)
-            every = zip(self.layout.assignments, before, results, strict=True)
-            results = [restore_unused_params(a, reached, old, new) for a, old, new in every]
-        return [x for x, _ in results], [rule for _, rule in results]
+        return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)

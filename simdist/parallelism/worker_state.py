@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from simdist.optimizers.base import Closure
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.layout import Values
 
@@ -35,3 +36,4 @@ class StepGradients(NamedTuple):
 
     shards: Values
     losses: list[Any]
+    closure: Closure | None = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -121,6 +121,10 @@ class Objective:
     def requires_grad(self, name: str) -> bool:
         """Return whether the parameter ``name`` requires a gradient."""
         return self.trained is None or name in self.trained
+
+    def override(self, **fields: Any) -> Objective:
+        """Return a copy with other ``fields``, which engines evaluate one worker at a time."""
+        return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 
 
 #: A validation function: ``(params, buffers, batch) -> scalar loss``.

@@ -43,7 +43,14 @@ def add_privacy(scenario: Scenario, job: Job, planned: bool) -> Job:
     replicas = len(workers) // shards
     group = scenario.schedule.averages("shards", job).mesh.workers
     streams = settings.noise.weigh_streams(NoisePeers(replicas, group, partial(_list_mixing, scenario, replicas)))
-    mechanism = GaussianMechanism(settings.clip, settings.noise_multiplier, streams, workers, job.seed)
+    mechanism = GaussianMechanism(
+        settings.clip,
+        settings.noise_multiplier,
+        streams,
+        workers,
+        job.seed,
+        step_weights=tuple(settings.noise.weigh_steps()),
+    )
     if planned:
         return job.add_transform(mechanism)
     if settings.sampling != "replacement":

@@ -32,6 +32,11 @@ def find_obstacle(scenario: Scenario, job: Job, mesh_changed: bool = False) -> s
     inner = schedule.averages("shards", job)
     if not settings.noise_multiplier:
         return "noise_multiplier is 0"
+    if mechanism.step_weights != (1.0,):
+        return (
+            f"noise {settings.noise.name!r} is correlated over steps, which the accountant does not cover; the same "
+            "noise_multiplier does not give the same privacy as with independent steps"
+        )
     if settings.sampling == "replacement":
         return "batches are drawn with replacement, and the accountant assumes Poisson sampling"
     if mechanism.sampler is None:

@@ -92,6 +92,8 @@ FEATURES = {
     "group_mean": Feature("compression.replicas", "tracking a fixed group's mean", lambda x, _: x.tracks_group_mean),
     # A schedule can run gradient rules, and so list the former in ``trains``, but already have one of its own.
     **dict.fromkeys(("gradient_rule", "sam"), _optimizer("taking a second gradient", lambda x: x.ascent_radius)),
+    "closure": _optimizer("needing the loss", lambda x: x.unwrap().needs_closure),
+    "outer_closure": _optimizer("needing the loss", lambda x: x.needs_closure, _OUTER),
     "modes": _optimizer(_MODES, lambda x: x.has_modes),
     "outer_modes": _optimizer(_MODES, lambda x: x.has_modes, _OUTER),
     "kept_weights": _optimizer("keeping a second set of weights", lambda x: _keeps_weights(x.unwrap())),
@@ -127,6 +129,9 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("stages", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("tensor", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("privacy", "buffers"): "neither clipping nor noise covers buffers, which GroupNorm and LayerNorm do without",
+    ("closure", "stages"): "only the last stage has the loss",
+    ("closure", "privacy"): "neither clipping nor noise covers the loss and its Hessian",
+    ("outer_closure",): "an outer optimizer receives only parameter changes",
     ("lockstep", "stages"): "stages make different requests",
     ("unequal_lockstep",): "a variable-length codec's payloads differ between process groups or stacked workers",
     ("by_unit", "whole"): "the aggregator needs the gradients of all units at once",

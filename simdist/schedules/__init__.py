@@ -4,7 +4,9 @@ To add a built-in schedule, create a module in this package and import it below.
 """
 
 from simdist.optimizers.learning_rate import LearningRate
+from simdist.parallelism.input_perturbation import InputPerturbation
 from simdist.parallelism.job import Job
+from simdist.parallelism.local_step import GradientTransform, charge_elementwise, compute_norm
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import Replica
 from simdist.program.program import Program, Report
@@ -19,11 +21,13 @@ from simdist.schedules.decentralized.single_merge import SingleMerge
 from simdist.schedules.every_step import EveryStep
 from simdist.schedules.federated.base import ClientResult, ClientState, FederatedProgram, FederatedSchedule
 from simdist.schedules.federated.delta_sgd import DeltaSGD
+from simdist.schedules.federated.examples import ClientExamples
 from simdist.schedules.federated.fedavg import FedAvg
 from simdist.schedules.federated.fedprox import FedProx
 from simdist.schedules.federated.fedspeed import FedSpeed
 from simdist.schedules.federated.fedsvd import FedSVD
 from simdist.schedules.federated.fedzip import FedZip
+from simdist.schedules.federated.sampling import ClientPool
 from simdist.schedules.federated.scaffold import Scaffold
 from simdist.schedules.federated.split_learning import SplitLearning
 from simdist.schedules.local.async_local_sgd import AsyncLocalSGD
@@ -52,7 +56,7 @@ from simdist.schedules.pipeline.synchronous import Pipeline
 from simdist.schedules.pipeline.upm import UPM
 from simdist.schedules.robust.gradient_coding import GradientCoding, SequentialCoding
 from simdist.schedules.robust.monna import MoNNA
-from simdist.schedules.schedule import Schedule, schedules
+from simdist.schedules.schedule import Conflicts, Schedule, schedules
 
 __all__ = [
     "DADAO",
@@ -68,8 +72,11 @@ __all__ = [
     "AsyncServer",
     "AttackKind",
     "BoundaryAttack",
+    "ClientExamples",
+    "ClientPool",
     "ClientResult",
     "ClientState",
+    "Conflicts",
     "DFedSAM",
     "DelayedNesterov",
     "DeltaSGD",
@@ -86,6 +93,8 @@ __all__ = [
     "FederatedSchedule",
     "Gossip",
     "GradientCoding",
+    "GradientTransform",
+    "InputPerturbation",
     "Job",
     "LearningRate",
     "LocalProgram",
@@ -113,5 +122,7 @@ __all__ = [
     "SplitLearning",
     "StreamingDiLoCo",
     "Subspace",
+    "charge_elementwise",
+    "compute_norm",
     "schedules",
 ]

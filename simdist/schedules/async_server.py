@@ -74,7 +74,10 @@ class AsyncServer(ServerSchedule):
 
     name: str = "async_server"
     staleness_weight: Literal["none", "inverse_sqrt"] = "none"
-    conflicts: ClassVar[Conflicts] = {"omniscient": "never has its replicas at the same step"}
+    conflicts: ClassVar[Conflicts] = {
+        "omniscient": "never has its replicas at the same step",
+        "closure": "updates the model on a server without data",
+    }
     train_loss_is: ClassVar[str] = (
         "loss of the batch that produced the last update, at the parameters that its worker had pulled"
     )

@@ -245,6 +245,16 @@ class Task(LegacyTask, ABC):
         """A custom forward-backward function, or None to use autograd on :meth:`forward`."""
         return None
 
+    def differentiate_with_graph(self, loss: Tensor, params: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the gradients that exist of a loss from :meth:`forward` at ``params``, themselves differentiable."""
+        leaves = {name: x for name, x in params.items() if x.requires_grad}
+        grads = torch.autograd.grad(loss, list(leaves.values()), create_graph=True, allow_unused=True)
+        return {name: x for name, x in zip(leaves, grads, strict=True) if x is not None}
+
+    def evaluate_batch(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
+        """Return the loss of a training batch in evaluation mode."""
+        return self.judge(params, buffers, batch)
+
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         """Return a faster equivalent of ``torch.func.vmap`` over :meth:`loss`, or None if there is none.
 

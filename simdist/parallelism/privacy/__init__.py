@@ -7,7 +7,17 @@ from simdist.parallelism.privacy.noise import (
     DecorNoise,
     IndependentNoise,
     Noise,
+    NoisePeers,
     noises,
 )
 
-__all__ = ["CentralNoise", "CornDSGDNoise", "CovarianceNoise", "DecorNoise", "IndependentNoise", "Noise", "noises"]
+__all__ = [
+    "CentralNoise",
+    "CornDSGDNoise",
+    "CovarianceNoise",
+    "DecorNoise",
+    "IndependentNoise",
+    "Noise",
+    "NoisePeers",
+    "noises",
+]

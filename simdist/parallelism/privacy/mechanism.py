@@ -7,7 +7,7 @@ complete before it leaves the worker, so reductions, codecs, optimizers and sche
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -51,6 +51,7 @@ class GaussianMechanism(GradientTransform):
         workers: The workers that train, which excludes parameter servers.
         sampler: The source of Poisson samples, or None to use the workload's ordinary batches.
         single_pass: Whether the run's epsilon relies on one gradient per batch.
+        step_weights: The weights of the streams' draws in the current step and in each earlier one.
     """
 
     clip: float
@@ -60,6 +61,7 @@ class GaussianMechanism(GradientTransform):
     seed: int
     sampler: PoissonSampler | None = None
     single_pass: bool = False
+    step_weights: tuple[float, ...] = (1.0,)
 
     extra_backward_passes: ClassVar[int] = 1  # finds the examples' norms
 
@@ -73,14 +75,7 @@ class GaussianMechanism(GradientTransform):
             slots = (worker * objective.count + micro for micro in micros)
             return [MicroBatch(_sample(self.sampler, slot, step, data_shard), RngKey(slot, step)) for slot in slots]
 
-        return replace(
-            objective,
-            batches=list_batches,
-            differentiate=partial(self._differentiate, objective),
-            joins=False,
-            vectorises=False,
-            stacked_loss=None,
-        )
+        return objective.override(batches=list_batches, differentiate=partial(self._differentiate, objective))
 
     def _differentiate(
         self,
@@ -112,12 +107,14 @@ class GaussianMechanism(GradientTransform):
         replica, shard = divmod(self.workers.index(worker), len(self.workers) // len(self.streams))
         total = torch.zeros(size, dtype=torch.float64)
         for stream, weight in self.streams[replica].items():
-            total.add_(normal((size,), self.seed, f"privacy/{stream}", shard, step), alpha=weight)
+            # Drawing earlier steps again leaves no state to checkpoint.
+            for lag, factor in enumerate(self.step_weights[: max(step, 1)]):
+                total.add_(normal((size,), self.seed, f"privacy/{stream}", shard, step - lag), alpha=weight * factor)
         return total.mul_(self.noise_multiplier * self.clip)
 
     async def simulate(self, worker: Worker, layout: Layout) -> None:
-        """Simulate the time of drawing a step's noise: one kernel per stream, over an unsharded float32 gradient."""
-        kernels = self._most_streams if self.noise_multiplier else 0
+        """Simulate the time of drawing a step's noise: one kernel per draw, over an unsharded float32 gradient."""
+        kernels = self._most_streams * len(self.step_weights) if self.noise_multiplier else 0
         elements = kernels * layout.mesh.shards * sum(piece.size for piece in layout.moving)
         await worker.labelled("privacy").compute(
             2.0 * elements, "noise", memory_bytes=8 * elements, work="elementwise", kernels=kernels

@@ -70,6 +70,10 @@ class Noise(Settings, ABC):
             InputError: If the distribution does not exist for these replicas.
         """
 
+    def weigh_steps(self) -> tuple[float, ...]:
+        """Return the weights of a stream's draws in steps t, t - 1, ... Any but the default rule out an epsilon."""
+        return (1.0,)
+
 
 noises: Registry[type[Noise]] = Registry("noise")
 

@@ -42,16 +42,28 @@ def split_batch(batch: Any) -> list[Any]:
 
 
 def sum_clipped_gradients(
-    objective: Objective, params: Params, examples: Sequence[Any], draw: RngKey, clip: float
+    objective: Objective,
+    params: Params,
+    examples: Sequence[Any],
+    draw: RngKey,
+    clip: float,
+    baseline: Params | None = None,
 ) -> tuple[Params, Tensor]:
     """Return the sum of the examples' gradients, each clipped to the norm ``clip``, and their mean loss.
 
     The norm covers all parameters. Results are in at least float32, and omit the parameters that no example reaches.
+
+    Args:
+        examples: One batch for each example.
+        baseline: Other parameters. Each example's gradient there is subtracted before clipping.
     """
     iterate = _iter_vectorized if objective.vectorises and objective.differentiate is None else _iter_one_by_one
     total: Params = {}
     losses = []
-    for gradients, loss in iterate(objective, params, examples, draw):
+    chunks = iterate(objective, params, examples, draw)
+    if baseline is not None:
+        chunks = _subtract(chunks, iterate(objective, baseline, examples, draw), next(iter(params.values())).device)
+    for gradients, loss in chunks:
         losses.append(_upcast(loss))
         rows = {name: _upcast(x).reshape(len(loss), -1) for name, x in gradients.items()}
         if not rows:
@@ -63,6 +75,19 @@ def sum_clipped_gradients(
             total[name] = total[name].add_(clipped) if name in total else clipped
     labeled = [loss for loss in losses if objective.differentiate is None or not is_unlabeled(loss)]
     return total, torch.cat(labeled).mean() if labeled else losses[0][0]
+
+
+def _subtract(
+    chunks: Iterator[tuple[Params, Tensor]], baselines: Iterator[tuple[Params, Tensor]], device: torch.device
+) -> Iterator[tuple[Params, Tensor]]:
+    """Yield ``chunks`` minus the gradients of ``baselines``, which see the same random numbers, as of dropout."""
+    while True:
+        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+            baseline = next(baselines, None)
+        if baseline is None:
+            return
+        gradients, loss = next(chunks)
+        yield gradients | {name: gradients.get(name, 0) - x for name, x in baseline[0].items()}, loss
 
 
 def _iter_one_by_one(

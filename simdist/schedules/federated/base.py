@@ -84,11 +84,15 @@ class FederatedSchedule(Periodic, Schedule, ABC):
     def count_data_holders(self, replicas: int) -> int:
         return self.clients or replicas - 1
 
+    def select_clients(self, pool: ClientPool, round_index: int) -> list[int]:
+        """Return the client of each slot in a round (from 0); by default a uniform sample."""
+        return pool.sample(round_index)
+
     def count_shard_steps(self, job: Job) -> list[int]:
         pool = ClientPool(job, self.clients, self.weighting)
         counts = [0] * len(pool.weights)
         for round_index, done in enumerate(range(0, job.steps, self.every)):
-            for client in pool.sample(round_index):
+            for client in self.select_clients(pool, round_index):
                 counts[client] += min(self.every, job.steps - done)
         return counts
 
@@ -184,7 +188,7 @@ class FederatedProgram(ReplicaProgram, ABC):
     def __init__(self, job: Job, settings: FederatedSchedule, control: Values | None = None) -> None:
         if control and job.mesh.shards > 1:
             raise InputError(f"mesh.shards: got {job.mesh.shards}; expected 1 for schedule {settings.name!r}")
-        self.every = settings.every
+        self.every, self._select_clients = settings.every, settings.select_clients
         self.pool = ClientPool(job, settings.clients, settings.weighting)
         super().__init__(job, settings.averages("shards", job).exempt_server(self.pool.slots))
         self.layout = self.replica.layout
@@ -199,6 +203,18 @@ class FederatedProgram(ReplicaProgram, ABC):
         self.control_upload = TensorChannel(pieces, "control_push", "statistics")
         # An override may call ``train`` twice in a step, or with step counters of its own.
         self._stacks_steps = type(self).train is FederatedProgram.train and _is_plain_step(self.replica.job)
+
+    def init_memory(self, params: Values) -> Values:
+        """Return a client's ``memory`` before its first round, given the model that it received."""
+        return _zeros(params, self.has_memory)
+
+    def downloads_control(self, round_index: int) -> bool:
+        """Return whether the clients of a round (from 0) receive ``control``. If not, theirs is zero."""
+        return self.exchanges_control
+
+    def uploads_control(self, round_index: int) -> bool:
+        """Return whether the server receives the ``control`` of a round's results. If not, it is empty."""
+        return self.exchanges_control
 
     async def train(self, worker: Worker, state: ClientState, step: int) -> tuple[ClientState, Report]:
         """Run one local step of the slot's client. ``worker`` communicates only within its replica."""
@@ -218,7 +234,7 @@ class FederatedProgram(ReplicaProgram, ABC):
     ) -> ServerState:
         """Return the server's state after a round in which ``clients`` returned ``results``."""
         weights = self.pool.normalize_weights(clients)
-        if self._control:
+        if self._control and results[0].control:
             state = state._replace(control=compute_weighted_sum([x.control for x in results], weights))
         mean = await self.sum_weighted(worker, [x.change for x in results], weights)
         return state._replace(outer=await self.outer.apply(worker, state.outer, mean))
@@ -240,7 +256,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         if worker.mesh.replicas.index == SERVER:
             control = self._control or _zeros(params, self.has_control)
             return ServerState(self.outer.attach(local, trained), control, DynamicState())
-        control, memory = _zeros(self._control or params, self.exchanges_control), _zeros(params, self.has_memory)
+        control, memory = _zeros(self._control or params, self.exchanges_control), self.init_memory(params)
         return ClientState(trained, 0, params, control, memory, DynamicState())
 
     async def step(
@@ -250,20 +266,22 @@ class FederatedProgram(ReplicaProgram, ABC):
         begins, ends = position == 0, position == self.every - 1
         if isinstance(state, ClientState):
             if begins:
-                state = await self._join_round(worker, state)
+                state = await self._join_round(worker, state, round_index)
             # An attack may average over the workers that train, which excludes the server.
             trainer = worker if self.job.attack is None else worker.among(range(1, self.job.mesh.replicas))
             state, report = await self.train(trainer.within("shards"), state, step)
             if ends:
-                await self._send_result(worker, state)
+                await self._send_result(worker, state, round_index)
             return state, report
         if begins:
-            await self._send_model(worker, state, self.pool.sample(round_index))
+            await self._send_model(worker, state, self._select_clients(self.pool, round_index), round_index)
         if ends:
-            state = await self._collect_results(worker, state, self.pool.sample(round_index))
+            state = await self._collect_results(
+                worker, state, self._select_clients(self.pool, round_index), round_index
+            )
         return await self.finish_step(worker, state, step, {"val_loss": None})
 
-    async def _send_model(self, worker: Worker, state: ServerState, clients: list[int]) -> None:
+    async def _send_model(self, worker: Worker, state: ServerState, clients: list[int], round_index: int) -> None:
         slots, trained = self._list_peers(worker)[1:], state.outer.trained
         notes = {
             slot: (client, trained.buffers, state.memories.get(str(client)))
@@ -271,34 +289,39 @@ class FederatedProgram(ReplicaProgram, ABC):
         }
         params = self.layout.unstack(trained.params)
         await self.download.send(worker, params, notes, wait=False, note_bytes=count_bytes(trained.buffers))
-        if self.exchanges_control:
+        if self.downloads_control(round_index):
             await self.control_download.send(worker, state.control, dict.fromkeys(slots), wait=False)
 
-    async def _join_round(self, worker: Worker, state: ClientState) -> ClientState:
+    async def _join_round(self, worker: Worker, state: ClientState, round_index: int) -> ClientState:
         server, local = self._list_peers(worker)[:1], worker.within("shards")
         ((anchor, (client, buffers, memory)),) = await self.download.receive(worker, server)
-        control = (await self.control_download.receive(worker, server))[0][0] if self.exchanges_control else {}
+        if self.downloads_control(round_index):
+            ((control, _),) = await self.control_download.receive(worker, server)
+        else:
+            control = _zeros(state.control, self.exchanges_control)
         anchor = state.anchor | anchor
         params = self.layout.stack(anchor)
         rules = self.replica.init_optimizers(local, params)
         trained = state.trained._replace(params=params, rules=rules, buffers=buffers)
-        return ClientState(trained, client, anchor, control, memory or _zeros(anchor, self.has_memory), DynamicState())
+        return ClientState(trained, client, anchor, control, memory or self.init_memory(anchor), DynamicState())
 
-    async def _send_result(self, worker: Worker, state: ClientState) -> None:
+    async def _send_result(self, worker: Worker, state: ClientState, round_index: int) -> None:
         server, params = self._list_peers(worker)[0], self.layout.unstack(state.trained.params)
         change = {name: x - params[name] for name, x in state.anchor.items()}
         result = await self.finish_round(worker.within("shards"), state, change)
-        if self.exchanges_control:
+        if self.uploads_control(round_index):
             await self.control_upload.send(worker, result.control, {server: None}, wait=False)
         notes = {server: (state.trained.buffers, result.memory)}
         await self.upload.send(worker, result.change, notes, wait=True, note_bytes=count_bytes(state.trained.buffers))
 
-    async def _collect_results(self, worker: Worker, state: ServerState, clients: list[int]) -> ServerState:
+    async def _collect_results(
+        self, worker: Worker, state: ServerState, clients: list[int], round_index: int
+    ) -> ServerState:
         slots = self._list_peers(worker)[1:]
         changes, notes = zip(*await self.upload.receive(worker, slots), strict=True)
         buffers, memories = zip(*notes, strict=True)
         controls: list[Values] = [{}] * len(slots)
-        if self.exchanges_control:
+        if self.uploads_control(round_index):
             controls = [control for control, _ in await self.control_upload.receive(worker, slots)]
         combined = self.aggregate_buffers(clients, buffers)
         outer = state.outer._replace(trained=state.outer.trained._replace(buffers=combined))

@@ -60,7 +60,7 @@ class SplitLearning(FederatedSchedule):
 
     sends_activations: ClassVar[bool] = True
     conflicts: ClassVar[Conflicts] = dict.fromkeys(
-        ("attack", "gradient_rule", "privacy"), "divides each gradient between a client and the server"
+        ("attack", "closure", "gradient_rule", "privacy"), "divides each gradient between a client and the server"
     )
 
     @model_validator(mode="after")
@@ -150,16 +150,16 @@ class SplitProgram(FederatedProgram):
             return await super().step(worker, state, step)
         round_index, position = divmod(step - 1, self.every)
         relays, local = self.settings.variant == "relay", worker.within("shards")
-        clients = [round_index % len(self.pool.weights)] if relays else self.pool.sample(round_index)
+        clients = [round_index % len(self.pool.weights)] if relays else self._select_clients(self.pool, round_index)
         report: Report = {}
         if position == 0:
-            await self._send_model(worker, state.clients, clients)
+            await self._send_model(worker, state.clients, clients, round_index)
         if not self.settings.bypasses_server(step):
             state, report = await self._serve(local, state, clients, step)
         if position == self.every - 1:
             if self._has_copies:
                 state = await self._average_copies(local, state, clients)
-            state = state._replace(clients=await self._collect_results(worker, state.clients, clients))
+            state = state._replace(clients=await self._collect_results(worker, state.clients, clients, round_index))
         return await self.finish_step(worker, state, step, report | {"val_loss": None})
 
     async def evaluate(self, worker: Worker, state: SplitServerState) -> Report:

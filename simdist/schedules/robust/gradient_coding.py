@@ -69,7 +69,8 @@ class GradientCoding(ServerSchedule):
 
     straggles_by_step: ClassVar[bool] = True
     conflicts: ClassVar[Conflicts] = dict.fromkeys(
-        ("attack", "clip_grad_scope", "gradient_rule", "privacy"), "decodes only the sum of unaltered gradients"
+        ("attack", "clip_grad_scope", "closure", "gradient_rule", "privacy"),
+        "decodes only the sum of unaltered gradients",
     )
     train_loss_is: ClassVar[str] = "mean over the last step's batches, at the parameters of that step's gradient"
 

@@ -267,6 +267,14 @@ class ModuleTask(Task):
             loss.detach(), gradients, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
         )
 
+    def differentiate_with_graph(self, loss: Tensor, params: dict[str, Tensor]) -> dict[str, Tensor]:
+        grads = super().differentiate_with_graph(loss, dict(self._layout.module_params))
+        parts = (part for name, x in grads.items() for part in self._layout.split(name, x).items())
+        return {name: x.reshape(params[name].shape) for name, x in parts}
+
+    def evaluate_batch(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
+        return self.judge(params, buffers, (0, batch))
+
     def judge(self, params: dict[str, Tensor], buffers: dict[str, Tensor], batch: Any) -> Tensor:
         """Return the validation loss of a batch in eval mode, with the same random numbers in every evaluation."""
         return self._predict(params, buffers, batch).loss
