@@ -44,6 +44,8 @@ class Settings(BaseModel):
     deprecated_keys: ClassVar[Mapping[str, str]] = {}
     #: Keys that are left out of saved files while they have their default values.
     saved_if_changed: ClassVar[frozenset[str]] = frozenset()
+    #: Whether a custom method accepts leading dimensions that index workers. If not, ``stacked`` runs it per worker.
+    supports_stacking: ClassVar[bool] = False
 
     def as_text(self) -> str | None:
         """Return the single-string form used in scenario files, or None to serialize the fields as a mapping."""

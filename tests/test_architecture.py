@@ -90,6 +90,7 @@ ROOMS = {
     # several runs with one purpose
     "studies": "ray scenario results runs files machine",
     "api": "calibration scenario results tracking runs studies files machine",
+    "testing": "codecs aggregation optimizers schedules communication engines scenario results runs api",
     "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs studies "
     "calibration files machine",
 }

@@ -167,6 +167,11 @@ class LocalEngine(Engine):
     def parameters(self) -> dict[str, Tensor]:
         return self._block.parameters()
 
+    def list_parameters(self) -> list[dict[str, Tensor]]:
+        """Return the full model parameters of each worker that has them. A cohort gives those of its first worker."""
+        pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
+        return [worker.ops.plain(params) for worker, params in pairs if params]
+
     def peak_rss_bytes(self) -> int:
         return peak_rss_bytes()
 

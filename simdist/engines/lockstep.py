@@ -264,11 +264,14 @@ class LockstepBlock:
 
     def parameters(self) -> dict[str, Tensor]:
         """Return the full model parameters as seen by this process's first worker."""
+        return self.workers[0].ops.plain(self.list_parameters()[0])
+
+    def list_parameters(self) -> list[dict[str, Tensor]]:
+        """Return the full model parameters as seen by each of this process's workers, or by their cohort."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )
-        params: dict[str, Tensor] = results[0]
-        return self.workers[0].ops.plain(params)
+        return results
 
     @trap_exit(ProgramError)
     def _drive(

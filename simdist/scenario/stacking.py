@@ -1,0 +1,48 @@
+"""Which of a scenario's methods may receive the tensors of several workers at once, as ``stacked`` passes them."""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABC
+from collections.abc import Iterator
+from typing import Any
+
+from simdist.codecs import VariableLengthCodec
+from simdist.codecs.config import get_cached_codec, iter_codec_settings
+from simdist.optimizers import Rule
+from simdist.scenario.scenario import Scenario
+from simdist.settings import Settings
+
+
+def find_custom_methods(scenario: Scenario) -> list[type[Settings]]:
+    """Return the classes through which workers run user code, including nested ones such as an outer optimizer."""
+    sections = (scenario.optimizer, scenario.schedule, scenario.compression, scenario.attack, scenario.wire)
+    classes = dict.fromkeys(type(part) for part in _iter_settings(sections))
+    return [cls for cls in classes if _has_user_code(cls) and not issubclass(cls, VariableLengthCodec)]
+
+
+def list_per_worker_methods(scenario: Scenario) -> list[str]:
+    """Return the names of the custom classes that do not declare ``supports_stacking``."""
+    return [cls.__name__ for cls in find_custom_methods(scenario) if not cls.supports_stacking]
+
+
+def _iter_settings(value: Any) -> Iterator[Settings]:
+    if isinstance(value, Settings):
+        yield value
+        yield from (get_cached_codec(text) for _, text in iter_codec_settings(value, ""))
+        yield from _iter_settings([getattr(value, name) for name in type(value).model_fields])
+        if isinstance(value, Rule) and type(inner := value.unwrap()) is not type(value):
+            yield from _iter_settings(inner)
+    elif isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _iter_settings(item)
+
+
+def _has_user_code(cls: type[Settings]) -> bool:
+    """Return whether ``cls`` has methods from outside simdist, unlike a subclass that only changes defaults."""
+    return any(
+        inspect.isroutine(member) and not name.startswith(("__", "model_"))
+        for base in cls.__mro__
+        if base not in (*Settings.__mro__, ABC) and not base.__module__.startswith("simdist.")
+        for name, member in vars(base).items()
+    )
