@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Generic, TypeVar, cast
 
+from simdist.contrib import METHODS
 from simdist.errors import InputError, format_install_command, suggest, trap_exit
 from simdist.files.import_trust import check_import_allowed
 from simdist.files.sibling_imports import USER_MODULE_PREFIX, enable_sibling_imports, resolve_module_name
@@ -178,11 +179,12 @@ def to_absolute_import_path(name: str) -> str:
 
 
 class Registry(Generic[T]):
-    """A mapping from names to classes or values of one kind, in registration order."""
+    """A mapping from names to classes or values of one kind, in registration order, then the contributed ones."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
         self._entries: dict[str, T] = {}
+        self._contributed = METHODS.get(kind, {})
 
     def register(self, name: str) -> Callable[[EntryT], EntryT]:
         """Return a decorator that registers an object under ``name``."""
@@ -197,10 +199,10 @@ class Registry(Generic[T]):
         return add
 
     def names(self) -> list[str]:
-        return list(self._entries)
+        return list({**self._entries, **self._contributed})
 
     def items(self) -> Iterator[tuple[str, T]]:
-        return iter(self._entries.items())
+        return ((name, self.get(name)) for name in self.names())
 
     def get(self, name: str) -> T:
         """Return the entry for a name, importing ``module:Name`` or ``file.py:Name`` if the code is trusted.
@@ -209,9 +211,11 @@ class Registry(Generic[T]):
             InputError: if the name is unknown or the import fails.
         """
         if not isinstance(name, str):
-            raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self._entries)}")
+            raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self.names())}")
         if name in self._entries:
             return self._entries[name]
+        if name in self._contributed:
+            return self._import(self._contributed[name])
         if ":" in name:
             return self._import(name)
         known = f"one of {', '.join(self._entries)}" if self._entries else "module:Name or path/to/file.py:Name"

@@ -66,6 +66,7 @@ ROOMS = {
     "workloads": "program linalg files machine",
     "parallelism": "program optimizers aggregation workloads",
     "schedules": "program linalg codecs aggregation optimizers parallelism workloads files",
+    "contrib": "program optimizers parallelism schedules",
     # the world side
     "communication": "program",
     "network": "files machine",
@@ -115,7 +116,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "trackio": ("simdist/tracking/trackio.py",),
     "jinja2": ("simdist/results/reporting/html_report.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
-    "sklearn": ("simdist/workloads/digits.py", "scenarios/sfprompt.py"),
+    "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
     "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
     "peft": ("simdist/workloads/lora.py",),
     "datasets": ("simdist/files/table_reader.py",),
@@ -290,7 +291,8 @@ def test_who_imports_whom() -> None:
             if found.module.split(".")[0] != "simdist" or file in ("simdist/__init__.py", "simdist/__main__.py"):
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
-            if room == COMPAT or within(module, {COMPAT}):
+            # The package `contrib` itself is only a table of names.
+            if room == COMPAT or within(module, {COMPAT}) or (room, module) == ("registry", "contrib"):
                 continue
             allowed = {"__version__", "files"} | GROUND if room in GROUND else {room, *GROUND, *ROOMS[room].split()}
             if module and not within(module, allowed):

@@ -38,12 +38,16 @@ _SETTINGS = {
     "dog": {"initial_distance": 0.5, "averaging": 8},
     "ef21_muon": {"rank": 4},
     "frugal": {"period": 2},
+    "fsgld": {"clients": 2},
     "muon_bp": {"period": 2},
     "onebit_adam": {"warmup_steps": 1},
     "orth_dion": {"rank": 4},
     "powersgd": {"rank": 1},
+    "proxskip": {"probability": 0.5},
+    "psps": {"initial_samples": 1},
     "streaming_diloco": {"every": 1, "fragments": 2},
     "subspace": {"rank": 2},
+    "wafl": {"iterations": 1, "step_size": 0.1},
 }
 
 
@@ -51,6 +55,8 @@ _SETTINGS = {
 _SCHEDULE_NEEDS = {
     "dadao": {"optimizer": {"name": "sgd", "lr": 0.25}},
     "fedsvd": {"workload": LORA_WORKLOAD},
+    "fsgld": {"optimizer": {"name": "sgd", "lr": 0.01}, "mesh": {"replicas": 2}},
+    "proxskip": {"optimizer": {"name": "sgd", "lr": 0.01}},
     "split_learning": {"workload": {"name": "teacher", "matrices": 2}},
 }
 
@@ -68,7 +74,7 @@ def _schedule_case(name):
     if schedules.get(name).uniform:
         return case
     # With a slow worker, the checkpoint has messages in flight and workers in the middle of a step.
-    return {**case, **REPLICAS, "steps": 8, "compute": {"device": "cpu-core", "speeds": {1: 0.3}}}
+    return {**REPLICAS, **case, "steps": 8, "compute": {"device": "cpu-core", "speeds": {1: 0.3}}}
 
 
 def _list_built_in(registry):

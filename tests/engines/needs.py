@@ -18,5 +18,6 @@ NEEDS: dict[str, dict[str, Any]] = {
     "dog": {"initial_distance": 0.5},
     "frugal": {"period": 2},
     "ef21_muon": {"codec": "topk(fraction=0.5, values=fp64)"},
+    "psps": {"preconditioner": "none"},
     "onebit_adam": {"warmup_steps": 4},
 }

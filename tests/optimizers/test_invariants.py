@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from simdist.contrib import METHODS
 from simdist.optimizers import SAM, MeshShape, optimizers
 from tests.optimizers.catalogue import CASES, Case, Limit
 from tests.optimizers.harness import DRIVERS, Cohort, Driver, Parameter, random_gradient, train
@@ -36,9 +37,9 @@ REPLICAS = [(driver, mesh) for driver, mesh in EVERYWHERE if mesh.replicas > 1]
 
 
 def test_every_registered_optimizer_is_in_the_catalogue() -> None:
-    # SAM needs a loss, which this harness lacks: see test_sam.py.
+    # SAM needs a loss, which this harness lacks: see test_sam.py. Contributed methods are in tests/contrib.
     known = {SAM, *(type(case.rule) for case in CASES)}
-    missing = [name for name, rule in optimizers.items() if rule not in known]
+    missing = [name for name, rule in optimizers.items() if rule not in known and name not in METHODS["optimizer"]]
     assert not missing, f"add a line to tests/optimizers/catalogue.py for {', '.join(missing)}"
 
 

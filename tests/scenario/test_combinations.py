@@ -62,6 +62,8 @@ EXAMPLES = {
     "whole": {"compression.replicas": "geometric_median"},
     "group_mean": {"compression.replicas": {"name": "ef21", "codec": "sign"}},
     **{name: {"optimizer": {"name": "sam", "lr": 0.01}} for name in ("sam", "gradient_rule")},
+    "closure": {"optimizer": {"name": "psps"}},
+    "outer_closure": {"schedule": {"name": "diloco", "outer": "psps"}},
     "modes": {"optimizer": AVERAGED_DOG},
     "outer_modes": {"schedule.outer": AVERAGED_DOG},
     "kept_weights": {"optimizer": {"name": "dog"}},

@@ -61,6 +61,7 @@ BOUNDARY = STEPS * 3 * 2 * SHARDS * 2 * 8
 DECODER = {"name": "byte_gpt", "width": 8, "depth": 2, "heads": 2, "hidden": 8, "context": 4, "batch": 1}
 STAGED_DECODER = {**STAGED, "workload": {**DECODER, "validation_batches": 1}}
 TOKENS = STEPS * 3 * 2 * SHARDS * 4
+PLAIN_SGD = {"optimizer": {"name": "sgd", "lr": 0.05}}
 CASES = {
     "every_step": Case({}, 7 * all_reduce(MODEL)),
     "lookahead": Case(EVERY, 7 * all_reduce(MODEL)),
@@ -98,7 +99,7 @@ CASES = {
     ),
     "dfedsam": Case({**EVERY, "gossip_steps": 2, "graph": "regular", "degree": 2, "redraw": True}, 4 * 8 * MODEL),
     # The seed draws 14 exchanges, and both ends of each send one vector.
-    "dadao": Case({"strong_convexity": 0.1}, 14 * 2 * MODEL, changes={"optimizer": {"name": "sgd", "lr": 0.05}}),
+    "dadao": Case({"strong_convexity": 0.1}, 14 * 2 * MODEL, changes=PLAIN_SGD),
     # Seven models go to aggregators and eight come back, each with a view, a ping and a reply. Four pings time out.
     "modest": Case(
         {**EVERY, "sample_size": 3, "aggregators": 2, "membership": [{"step": 2, "replica": 3, "event": "crash"}]},
@@ -117,7 +118,7 @@ CASES = {
     # Both factors have 12 numbers. B travels both ways, and A only to the clients.
     "fedsvd": Case(FEDERATED, 3 * 8 * ((3 + 2) * 12 + 3 * 12), changes={"workload": LORA_WORKLOAD}),
     "scaffold": Case(FEDERATED, 2 * 3 * (3 + 2) * MODEL),
-    "delta_sgd": Case(FEDERATED, 3 * (3 + 2) * MODEL, changes={"optimizer": {"name": "sgd", "lr": 0.05}}),
+    "delta_sgd": Case(FEDERATED, 3 * (3 + 2) * MODEL, changes=PLAIN_SGD),
     # Each worker gathers the parameters of the other replicas.
     "monna": Case({}, 7 * REPLICAS * (REPLICAS - 1) * MODEL),
     # Without stragglers, each of the three trainers receives the parameters and sends one coded gradient.
@@ -142,6 +143,13 @@ CASES = {
     "subspace": Case({"rank": 2}, TOKENS * (2 * 2 * 8 + 1) + 7 * all_reduce(8 * 5032, 2), changes=STAGED_DECODER),
     # Each replica sends two 8 x 8 transforms, and the norm gains are frozen.
     "upm": Case(EVERY, TOKENS * 2 * 8 * 8 + 2 * 2 * MATRIX + 7 * all_reduce(8 * 4992, 2), changes=STAGED_DECODER),
+    # The seed synchronizes after steps 2, 4, 6 and 7.
+    "proxskip": Case({"probability": 0.5}, 4 * all_reduce(MODEL), changes=PLAIN_SGD),
+    "diff2": Case({"restart": 3}, 7 * 3 * 2 * MODEL, shards=1),
+    "fed_curriculum": Case(FEDERATED, 3 * (3 + 2) * MODEL, shards=1),
+    "wafl": Case({**FEDERATED, "iterations": 1, "step_size": 0.1}, 3 * (3 + 2) * MODEL),
+    # Both clients upload a surrogate of two tensors, and download the sum.
+    "fsgld": Case({"every": 2, "clients": 2}, (4 + 3 + 2 * 4) * MODEL, changes={**PLAIN_SGD, "mesh": {"replicas": 2}}),
 }
 TIMELESS = [name for name in CASES if schedules.get(name).timeless]
 DEVICE = {"device": "custom", "peak_flops": 1e7, "mfu": 1.0}
@@ -297,7 +305,7 @@ def test_resuming_after_every_step_is_exact(name, train, composed):
 
 
 #: Schedules whose values depend on timing or on the total number of steps.
-FIXED_LENGTH = {"single_merge", "async_pipeline", "async_mesh"} | (CASES.keys() - set(TIMELESS))
+FIXED_LENGTH = {"diff2", "single_merge", "async_pipeline", "async_mesh"} | (CASES.keys() - set(TIMELESS))
 
 
 @pytest.mark.slow
@@ -388,7 +396,9 @@ def build_dataset():
 @pytest.mark.exhaustive(
     keep=["^(every_step|diloco|des_loc|gossip|dadao|modest|fedavg|split_learning|gradient_coding|async_[a-z_]+)$"]
 )
-@pytest.mark.parametrize("name", [name for name, case in CASES.items() if "workload" not in (case.changes or {})])
+@pytest.mark.parametrize(
+    "name", [name for name, case in CASES.items() if "workload" not in (case.changes or {}) and name != "diff2"]
+)
 def test_batch_norm_statistics_are_trained_and_evaluated(name, train):
     workload = {"name": "module", "model": build_normalized_model, "dataset": build_dataset, "batch": 4}
     schedule = {"name": name, **{key: x for key, x in CASES[name].settings.items() if key != "max_batch"}}

@@ -86,7 +86,7 @@ GRID = [
 #: Changes to a baseline that is too small to show the effect of a setting, by schedule and setting.
 PREREQUISITES = {
     # Replicas must differ when they are evaluated.
-    **{(name, "evaluation.of"): ("evaluation.every", 1) for name in ("local_sgd", "qsr", "single_merge")},
+    **{(name, "evaluation.of"): ("evaluation.every", 1) for name in ("local_sgd", "qsr", "single_merge", "proxskip")},
     ("des_loc", "evaluation.of"): ("schedule.every", 3),
     # Only the first step of a round reads the learning rate, so a second round must end.
     ("delta_sgd", "lr_schedule.shape"): ("steps", 6),

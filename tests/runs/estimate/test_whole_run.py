@@ -41,7 +41,7 @@ def check_extension(scenario):
 @pytest.mark.parametrize("name", [name for name in TIMELESS if name != "fedzip"])
 def test_every_schedule_extends_exactly(name):
     repetition = check_extension(configure(name, steps=32))
-    irregular = ("qsr", "noloco", "single_merge", "dfedsam", "dadao", "modest")
+    irregular = ("qsr", "noloco", "single_merge", "dfedsam", "dadao", "modest", "proxskip")
     assert bool(repetition.added_steps) != (name in irregular)
 
 
