@@ -33,6 +33,8 @@ class Ternary(Codec):
     name: ClassVar[str] = "ternary"
     threshold: float = 0.7
 
+    supports_stacking = True  # leading dimensions may index workers
+
     def encode(self, x: Tensor, noise: Noise) -> Payload:  # [..., length]: one message per row
         size = x.abs()
         large = size > self.threshold * size.mean(-1, keepdim=True)

@@ -41,6 +41,7 @@ class NormalizedMomentum(Rule):
 
     # FLOPs per local parameter element, used to simulate compute time.
     operations: ClassVar[float] = 8.0
+    supports_stacking = True  # leading dimensions may index workers
 
     def rule_for(self, role: str) -> Rule:
         return self if role == "matrix" else self.auxiliary

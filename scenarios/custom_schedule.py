@@ -26,6 +26,7 @@ class PostLocal(Schedule):
     every: int = 10
 
     differs: ClassVar[bool] = True  # replicas diverge between synchronizations
+    supports_stacking = True  # leading dimensions may index workers
 
     @property
     def cycle(self) -> int:  # default number of steps that `simdist plan` simulates

@@ -31,6 +31,10 @@ class SimdistError(Exception):
     def __init__(self, *args: object) -> None:
         super().__init__(*redact_data(args))
 
+    def with_message(self, message: str) -> SimdistError:
+        """Return an error of the same kind with another message."""
+        return type(self)(message)
+
 
 class InputError(SimdistError, ValueError):
     """An invalid scenario, command-line value or file, detected before anything runs (exit status 2)."""

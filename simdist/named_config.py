@@ -17,13 +17,13 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError
 from simdist.registry import Registry, get_import_path
 from simdist.settings import Settings, resolve_absolute_path
 from simdist.units import Rate, Seconds, format_rate, format_time, parse_rate, parse_time
-
-#: Pydantic error type for errors whose message is shown to the user unchanged.
-CUSTOM_ERROR_TYPE = "simdist_problem"
+from simdist.user_frames import describe_error
+from simdist.validation_messages import CUSTOM_ERROR_TYPE as CUSTOM_ERROR_TYPE
+from simdist.validation_messages import describe_unknown_key as describe_unknown_key
 
 
 def make_validation_error(title: str, key: str, got: Any, message: str) -> ValidationError:
@@ -32,13 +32,29 @@ def make_validation_error(title: str, key: str, got: Any, message: str) -> Valid
     return ValidationError.from_exception_data(title, [{"type": error, "loc": (key,), "input": got}])
 
 
-def describe_unknown_key(key: str, settings: type[BaseModel] | None) -> str:
-    """Return the error message for a key that is unknown to a settings class or was removed from it."""
-    if settings is not None and issubclass(settings, Settings) and key in settings.former:
-        return settings.former[key]
-    known = list(settings.model_fields) if settings else []
-    expected = f"one of {', '.join(known)}" if known else "no keys in this section"
-    return f"got an unknown key; expected {expected}.{suggest(key, known)}"
+#: What to write in place of a PyTorch object, by its base class.
+_WRAPPERS = {
+    "torch.nn.modules.module.Module": (
+        "wrap an nn.Module as workload=simdist.workloads.ModuleWorkload(model=make_model, loss=loss, "
+        "dataset=make_data), with functions at the top level of your file (`simdist init model` writes an example)"
+    ),
+    "torch.optim.optimizer.Optimizer": (
+        "each worker builds its own torch optimizer, so give the class and its arguments, such as "
+        "optimizer={'name': 'torch.optim:AdamW', 'lr': 0.001}"
+    ),
+}
+
+
+def _suggest_wrapper(value: Any) -> str:
+    """Return a clause on how to use a PyTorch class or instance in a scenario, or "" for another value."""
+    bases = (
+        f"{base.__module__}.{base.__name__}" for base in (value if inspect.isclass(value) else type(value)).__mro__
+    )
+    return next((f": {_WRAPPERS[base]}" for base in bases if base in _WRAPPERS), "")
+
+
+def _describe_object(value: Any) -> str:
+    return f"an instance of {type(value).__name__}" if _suggest_wrapper(value) else repr(value)
 
 
 @dataclass(frozen=True)
@@ -74,13 +90,13 @@ class ComponentKind:
         return self.registry
 
     def resolve_class(self, name: Any) -> type[Settings]:
-        """Return the class for a registered name or an import path.
+        """Return the class for a registered name, an import path or a class.
 
         Raises:
             InputError: if the name is unknown, or does not refer to a concrete class of this family.
         """
         try:
-            resolved = self.load_registry().get(name)
+            resolved = name if inspect.isclass(name) else self.load_registry().get(name)
         except InputError as error:
             if isinstance(error.__cause__, ImportError):
                 raise InputError(f"{error}; expected package.module:Name or file.py:Name") from error
@@ -89,7 +105,10 @@ class ComponentKind:
             adapted = self.adapt(resolved) if self.adapt else None
             if adapted is None:
                 expected = " or ".join(title for title in (self.base.__name__, self.adapts) if title)
-                raise InputError(f"got {name!r} as {self.title}; expected a class derived from {expected}")
+                raise InputError(
+                    f"got {name!r} as {self.title}; expected a class derived from {expected}"
+                    f"{_suggest_wrapper(resolved)}"
+                )
             resolved = adapted
         if inspect.isabstract(resolved):
             missing = ", ".join(sorted(resolved.__abstractmethods__))
@@ -97,13 +116,16 @@ class ComponentKind:
         return resolved
 
     def instantiate(self, value: Any) -> Any:
-        """Validate a field value (an instance, a name or a mapping) and return the component instance."""
+        """Validate a field value (an instance, a class, a name or a mapping) and return the component instance."""
         if isinstance(value, self.base):
             return value
-        if isinstance(value, str):
+        if isinstance(value, str | type):
             value = {self.key: value}
         if not isinstance(value, Mapping):
-            raise ValueError(f"got {value!r}; expected the {self.title}'s name, or a section with {self.key!r}")
+            raise ValueError(
+                f"got {_describe_object(value)}; expected the {self.title}'s name, or a section with {self.key!r}"
+                f"{_suggest_wrapper(value)}"
+            )
         fields = dict(value)
         name = fields.pop(self.key, self.default)
         if name is None:
@@ -114,13 +136,13 @@ class ComponentKind:
         try:
             selected = self.resolve_class(name)
         except InputError as error:
-            raise make_validation_error(self.title, self.key, name, str(error)) from error
+            raise make_validation_error(self.title, self.key, name, describe_error(error)) from error
         fields = {key: item for key, item in fields.items() if item is not None or key not in selected.former}
         for key in fields:
             if key not in selected.model_fields and key not in selected.deprecated_keys:
                 raise make_validation_error(self.title, str(key), fields[key], describe_unknown_key(str(key), selected))
         if selected.model_fields[self.key].is_required():
-            fields[self.key] = name
+            fields[self.key] = name if isinstance(name, str) else name.__name__
         return selected.model_validate(fields)
 
     def name(self, instance: Settings) -> str:
@@ -165,6 +187,8 @@ def to_plain_data(value: Any, kinds: Iterable[ComponentKind]) -> Any:
         if "<" in value.__qualname__:
             raise InputError(f"got {value!r}; expected a function or class that is defined at the top level of a file")
         return get_import_path(value)
+    if advice := _suggest_wrapper(value):
+        raise InputError(f"got {_describe_object(value)}; expected a setting that can be saved{advice}")
     return to_jsonable_python(value)
 
 

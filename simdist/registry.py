@@ -2,7 +2,8 @@
 
 Built-in components register with a decorator. A name that contains a colon is an import path, ``package.module:Name``
 or ``path/to/file.py:Name``, so user-defined classes need no registration. ``__main__:Name`` refers to a definition in a
-notebook or console and resolves only in that session.
+notebook or console and resolves only in that session. An installed package's entry point is a short name for an import
+path, and is imported under the same conditions (:mod:`simdist.files.entry_points`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from types import ModuleType
 from typing import Any, Generic, TypeVar, cast
 
 from simdist.errors import InputError, format_install_command, suggest, trap_exit
+from simdist.files.entry_points import find_entry_point, list_entry_points
 from simdist.files.import_trust import check_import_allowed
 from simdist.files.sibling_imports import USER_MODULE_PREFIX, enable_sibling_imports, resolve_module_name
 from simdist.settings import resolve_absolute_path
@@ -214,8 +216,11 @@ class Registry(Generic[T]):
             return self._entries[name]
         if ":" in name:
             return self._import(name)
-        known = f"one of {', '.join(self._entries)}" if self._entries else "module:Name or path/to/file.py:Name"
-        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, self._entries)}")
+        if path := find_entry_point(self.kind, name):
+            return self._import(path)
+        names = [*self._entries, *(other for kind, other, _ in list_entry_points() if kind == self.kind)]
+        known = f"one of {', '.join(names)}" if names else "module:Name or path/to/file.py:Name"
+        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, names)}")
 
     def _import(self, path: str) -> T:
         source, _, attribute = path.rpartition(":")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias, TypeVar
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from simdist.errors import suggest
+from simdist.validation_messages import SettingsError
 
 T = TypeVar("T")
 
@@ -31,7 +32,7 @@ else:
 
 
 class Settings(BaseModel):
-    """A frozen settings object that rejects unknown keys, NaN and infinity.
+    """A frozen settings object that rejects unknown keys, NaN and infinity with an ``InputError``.
 
     Attributes:
         former: removed keys, each with the error message to show when it is used. A removed key whose value is null in
@@ -46,6 +47,17 @@ class Settings(BaseModel):
     saved_if_changed: ClassVar[frozenset[str]] = frozenset()
     #: Whether a custom method accepts leading dimensions that index workers. If not, ``stacked`` runs it per worker.
     supports_stacking: ClassVar[bool] = False
+
+    if not TYPE_CHECKING:  # Type checkers derive each class's signature from its fields.
+
+        def __init__(self, /, **data: Any) -> None:
+            try:
+                super().__init__(**data)
+            except ValidationError as error:
+                raise SettingsError.convert(error, type(self)) from None
+
+        # Otherwise pydantic would validate nested sections through this method too.
+        __init__.__pydantic_base_init__ = True
 
     def as_text(self) -> str | None:
         """Return the single-string form used in scenario files, or None to serialize the fields as a mapping."""

@@ -35,6 +35,8 @@ GROUND = {
     "named_config",
     "compute_types",
     "caller_warnings",
+    "user_frames",
+    "validation_messages",
 }
 
 #: Outside the layers: it may import any package, but never in a cycle.

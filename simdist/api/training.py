@@ -199,6 +199,7 @@ def sweep(
         resolved = extend_sweep(base, changes, values)
         if not resolved.over and not resolved.methods:
             raise InputError("got nothing to vary; expected over={KEY: [VALUE, ...]}, or methods={NAME: {KEY: VALUE}}")
+        from simdist.runs.sweep.failures import format_failures
         from simdist.runs.sweep.launcher import open_launcher
         from simdist.runs.sweep.runner import expand_sweep, run_sweep
         from simdist.tracking.exporter import Exporter
@@ -211,7 +212,7 @@ def sweep(
         ):
             outcomes = run_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.warn_once))
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:
-        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+        details = format_failures(failed)
         raise RunError(
             f"{len(failed)} of {len(outcomes)} runs failed; repeat the call with out={str(folder)!r} to retry them, "
             f"or load the others with simdist.load({str(folder)!r}):\n{details}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, suggest
+from simdist.files.entry_points import CATEGORIES, list_entry_points
 
 CATALOG_FILE = Path(__file__).with_name("catalogue.json")
 #: The argument that lists all scenario keys.
@@ -32,6 +33,11 @@ def list_command(what: str | None) -> dict[str, Any]:
     if known["rooms"] != _hash_package_inits():
         known = json.loads(render_catalog())
     lists, settings = known["lists"], known["settings"]
+    for kind, name, path in list_entry_points():
+        if name not in lists[CATEGORIES[kind]]:  # A built-in name takes precedence.
+            lists[CATEGORIES[kind]][name] = f"{path}, from an installed package"
+            if name == what:
+                settings.setdefault(name, []).append(_describe_installed(kind, name))
     if what == KEYS:
         return {KEYS: _print_settings(*known[KEYS])}
     if what is None or what in lists:
@@ -42,6 +48,17 @@ def list_command(what: str | None) -> dict[str, Any]:
             f"adamw.{suggest(what, [KEYS, *lists, *settings])}"
         )
     return {what: [_print_settings(*entry) for entry in settings[what]]}
+
+
+def _describe_installed(kind: str, name: str) -> tuple[str, list[dict[str, str]]]:
+    """Import an installed package's method, and return its summary and settings."""
+    from simdist.registry import Registry, get_doc_summary
+    from simdist.scenario import OPTIMIZER
+    from simdist.scenario.schema_docs import describe_settings
+
+    cls = OPTIMIZER.resolve_class(name) if kind == OPTIMIZER.title else Registry[Any](kind).get(name)
+    keys = describe_settings(cls) if hasattr(cls, "model_fields") else []
+    return f"{name}: {get_doc_summary(cls)}", [key._asdict() for key in keys]
 
 
 def render_catalog() -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import functools
 import io
+import os
 import traceback
 from collections.abc import Callable
 from contextlib import redirect_stdout
@@ -22,6 +23,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 _KEPT_CHARACTERS = 1000
 #: Global command-line options, reset on every invocation.
 options = {"debug": False}
+
+
+def set_debug(debug: bool) -> None:
+    """Show tracebacks from now on if ``debug`` or ``SIMDIST_DEBUG`` is set."""
+    options["debug"] = debug or os.environ.get("SIMDIST_DEBUG", "") not in ("", "0")
 
 
 def handle_output(command: F) -> F:
@@ -74,8 +80,10 @@ def report_error(error: BaseException) -> int:
         text = redact(str(error)) or "interrupted"
         typer.echo(f"{text[:1].upper()}{text[1:]}", err=True)
         return 130
+    from simdist.user_frames import describe_error, is_from_user_code  # imports pydantic
+
     if isinstance(error, SimdistError):
-        typer.echo(f"Error: {_shorten(str(error))}", err=True)
+        typer.echo(f"Error: {_shorten(describe_error(error))}", err=True)
         return error.exit_status
     if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
         typer.echo(f"Error: got the path {_shorten(repr(error.filename))}; expected a shorter file name", err=True)
@@ -97,6 +105,9 @@ def report_error(error: BaseException) -> int:
             err=True,
         )
         return InputError.exit_status
+    if is_from_user_code(error):
+        typer.echo(f"Error: {_shorten(describe_error(error))}", err=True)
+        return RunError.exit_status
     hint = "" if debug else " Run 'simdist --debug ...' for a traceback."
     typer.echo(f"Error: internal error in simdist: {type(error).__name__}: {_shorten(str(error))}.{hint}", err=True)
     return RunError.exit_status

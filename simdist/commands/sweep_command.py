@@ -14,6 +14,7 @@ from simdist.runs.observers import SweepObserver
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep import runner
+from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.grid import expand_grid
 from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.progress import SweepProgress
@@ -75,7 +76,7 @@ def sweep_command(
             print_sweep_table(outcomes, place.local_folder, verbose=verbose)
             print(f"Sweep folder: {place.display(place.local_folder)}")
         if failed:
-            named = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+            named = format_failures(failed)
             raise RunError(f"{len(failed)} of {len(outcomes)} points failed; rerun the command to retry them:\n{named}")
         result = {
             "folder": place.display(place.local_folder),

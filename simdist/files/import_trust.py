@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.files.entry_points import is_entry_point_for, list_entry_points
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,8 @@ class ImportPolicy:
     """An import policy for code that a saved scenario references.
 
     Attributes:
-        allowed: modules and files that the user specified explicitly, which are always allowed.
+        allowed: modules and files that the user specified explicitly, which are always allowed. ``.NAME`` stands for
+            any other value, which may be the name of an entry point.
         blocked_folders: folders whose code is blocked; None blocks all code.
         blocked: the import paths and URLs blocked so far.
     """
@@ -75,6 +77,8 @@ def check_import_allowed(where: str, path: str, *, called: bool = False) -> None
             location.is_relative_to(folder) for location in locations for folder in gate.blocked_folders
         ) and not (called and _is_installed(where)):
             return
+    if any(f".{name}" in gate.allowed and is_entry_point_for(name, path) for _, name, _ in list_entry_points()):
+        return
     if path not in gate.blocked:
         gate.blocked.append(path)
     if gate.blocked_folders is None:
@@ -173,7 +177,8 @@ def _collect_modules(value: Any) -> frozenset[str]:
     """Collect the modules and files of all import paths in nested data, with or without trailing ``(settings)``."""
     if isinstance(value, str):
         return frozenset(
-            _canonicalize(text.rpartition(":")[0]) for text in (value, value.partition("(")[0]) if ":" in text
+            _canonicalize(text.rpartition(":")[0]) if ":" in text else f".{text}"
+            for text in (value, value.partition("(")[0])
         )
     if isinstance(value, Mapping):
         value = value.values()

@@ -30,6 +30,7 @@ from simdist.ray.failures import (
 )
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
+from simdist.user_frames import describe_error, is_from_user_code
 
 #: Seconds to wait for an actor to start (its node may first have to unpack the runtime environment), and for Ray to
 #: report an actor's death after its peers have lost their connections to it.
@@ -42,9 +43,12 @@ SILENCE_SECONDS = 120
 class WorkerFailure:
     """A user-facing error from a worker, returned to the driver as a value so that Ray does not wrap it."""
 
-    def __init__(self, error: SimdistError) -> None:
-        self.kind = type(error)
-        self.message = str(error)
+    def __init__(self, error: Exception) -> None:
+        """Describe ``error`` here, where it has a traceback, or re-raise it if the driver must find its cause."""
+        if not isinstance(error, SimdistError) and (is_out_of_memory(error) or not is_from_user_code(error)):
+            raise error
+        self.message = describe_error(error)
+        self.kind = type(error.with_message(self.message)) if isinstance(error, SimdistError) else ProgramError
 
     def reraise(self) -> None:
         raise self.kind(self.message)

@@ -24,7 +24,6 @@ from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
-from simdist.errors import SimdistError
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
@@ -77,7 +76,7 @@ class BlockActor(Actor):
             workers, resolver = self._workers(make_wiring(), seed)
             self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
             self.block.start()
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return None
 
@@ -102,7 +101,7 @@ class BlockActor(Actor):
         self.broken = True
         try:
             outcome = self.block.step(step)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         self.broken = False
         return outcome if self.me == 0 else None
@@ -111,7 +110,7 @@ class BlockActor(Actor):
         """Return the serialized state of this actor's workers."""
         try:
             return self.block.save(self.blocks[self.me])
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
@@ -125,7 +124,7 @@ class BlockActor(Actor):
 
         try:
             self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return None
 
@@ -133,7 +132,7 @@ class BlockActor(Actor):
         """Return the full model parameters on actor 0, and None on other actors."""
         try:
             params = self.block.parameters()
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 

@@ -20,7 +20,6 @@ from simdist.engines.engine import set_threads
 from simdist.engines.event.block import Delivery, ProgramSpec, WorkerOutput, make_event_block
 from simdist.engines.event.checkpoint_state import PayloadRefs
 from simdist.engines.event.engine import EventEngine
-from simdist.errors import SimdistError
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
 from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
@@ -61,7 +60,7 @@ class EventActor(Actor):
             self.block = make_event_block(
                 make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
             )
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return None
 
@@ -71,21 +70,21 @@ class EventActor(Actor):
         """Resume workers with the data they were waiting for, and return their next requests."""
         try:
             return self.block.resume(deliveries, timed)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
 
     def save(self, parcels: PayloadRefs) -> bytes | WorkerFailure:
         """Serialize the state of this actor's workers and of their in-flight messages."""
         try:
             return self.block.save(parcels)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[bytes], last: int | None, replay: bool) -> PayloadRefs | WorkerFailure:
         """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them."""
         try:
             return self.block.restore(blocks, last, replay)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
 
     def parameters(self) -> dict[str, Tensor] | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from simdist.compat.programs import adapt_program
+from simdist.engines.checkpoint_state import SavedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.determinism import initialize_device, require_determinism
 from simdist.engines.engine import DEFAULT_THREADS, Engine, LocalEngine, set_threads
@@ -34,11 +35,13 @@ from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_size
+from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, guard_long_sleeps
 
 if TYPE_CHECKING:
     from simdist.program.program import Program
+    from simdist.results.io.checkpoints import Checkpoint
     from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import Task
 
@@ -206,13 +209,27 @@ def resolve_num_threads(scenario: Scenario) -> int:
     return DEFAULT_THREADS if scenario.engine.name == "stacked" else 1
 
 
-def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False) -> Engine:
+def should_stack(scenario: Scenario, checkpoint: Checkpoint | None = None) -> bool:
+    """Return whether lockstep workers run on stacked tensors, which custom methods must declare that they accept."""
+    if not (scenario.engine.stacked and scenario.lockstep):
+        return False
+    if checkpoint is not None and find_custom_methods(scenario):
+        # A run continues as it began: earlier releases stacked every class, and a declaration may have been added.
+        return SavedBlock.from_bytes(checkpoint.blocks[0][1]).form == "cohort"
+    return not list_per_worker_methods(scenario)
+
+
+def build_engine(
+    scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False, stacked: bool | None = None
+) -> Engine:
     """Return the engine, not yet started, for a scenario whose workers all issue the same operations (lockstep).
 
     Args:
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
         squeeze: whether Ray actors may share CPUs if the cluster has become too small.
+        stacked: :func:`should_stack` for the checkpoint to resume from, if there is one.
     """
+    stacked = should_stack(scenario) if stacked is None else stacked
     engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
     if engine.name == "ray":
         from simdist.ray.engine import RayEngine, StackingMode
@@ -227,14 +244,14 @@ def build_engine(scenario: Scenario, job: Job, ray_address: str | None = None, s
             make_hold=functools.partial(_hold_in_actor, inputs) if is_paced(scenario) else None,
             device=engine.device,
             threads=resolve_num_threads(scenario),
-            stacking=StackingMode(engine.block == "stacked", engine.chunk),
+            stacking=StackingMode(stacked, engine.chunk),
             address=ray_address,
             squeeze=squeeze,
             ports=engine.ports,
         )
     hold = _build_pacer(scenario) if is_paced(scenario) else None
     program = build_program(scenario, job)
-    if engine.name == "stacked":
+    if stacked:
         if engine.threads is None:
             warn_if_cpu_busy(DEFAULT_THREADS)
         local = LocalEngine.stacked(program, mesh, wiring, scenario.seed, hold, engine.chunk)

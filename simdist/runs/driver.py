@@ -12,10 +12,12 @@ from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
 from simdist.machine.signals import DeferredInterrupt
 from simdist.results.io.operation_log import write_program
+from simdist.runs.builders import should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
 from simdist.runs.final_model import export_final_model
 from simdist.runs.lockstep.record import LockstepRecord
+from simdist.scenario.stacking import explain_unstacked
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -55,6 +57,9 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
     def attempt() -> tuple[dict[str, Tensor] | None, int]:
         checkpoint = saver.load_latest(session.job)
         with ExitStack() as resources:
+            session.stacked = should_stack(scenario, checkpoint)
+            if scenario.engine.stacked and scenario.lockstep and not session.stacked:
+                session.log(explain_unstacked(scenario))
             record = (LockstepRecord if scenario.lockstep else EventRecord)(session, ray_address, resources)
             record.start(checkpoint, saver)
             if checkpoint is not None:

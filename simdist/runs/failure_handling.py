@@ -8,9 +8,12 @@ from contextlib import contextmanager
 from simdist.engines.engine import peak_rss_bytes
 from simdist.errors import Diverged, InputError, RunError, SimdistError, format_command
 from simdist.machine.out_of_memory import format_failed_allocation, format_memory_advice, is_out_of_memory
+from simdist.registry import get_import_path
 from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.runs.session import Session
+from simdist.scenario.stacking import find_custom_methods
+from simdist.user_frames import add_location, is_from_user_code
 
 
 @contextmanager
@@ -44,7 +47,7 @@ def _save_partial_results(session: Session, error: BaseException, step: int) -> 
     statuses = {KeyboardInterrupt: "interrupted", Diverged: "diverged"}
     status = next((name for kind, name in statuses.items() if isinstance(error, kind)), "failed")
     folder = session.recorder.folder
-    session.extra["error"] = str(error)
+    session.extra["error"] = add_location(str(error), error) if status == "failed" else str(error)
     try:
         session.save(status, None, peak_rss_bytes())
     except OSError as save_error:  # must not hide the original error
@@ -64,13 +67,14 @@ def _describe_resume(session: Session) -> str:
 def _wrap_error(session: Session, error: Exception, step: int, details: str) -> SimdistError:
     """Return the user-facing error for ``error``, with ``details`` appended to its message."""
     if isinstance(error, SimdistError):
-        return type(error)(f"{error}\n{details}")
+        return error.with_message(f"{add_location(str(error), error)}\n{details}")
     if is_out_of_memory(error):
         engine = session.scenario.engine
         remedy = format_memory_advice(engine.stacked, engine.chunk, 1)
         return RunError(f"out of memory after step {step}{format_failed_allocation(error)}; {remedy}\n{details}")
     if is_disk_full(error):
         return RunError(f"the disk is full after step {step}: {error}\n{details}")
-    return RunError(
-        f"{type(error).__name__} after step {step}: {error}\n{details}; `simdist --debug run ...` shows the traceback"
-    )
+    message = add_location(f"{type(error).__name__} after step {step}: {error}", error)
+    if not is_from_user_code(error) and (classes := find_custom_methods(session.scenario)):
+        message += f"\n  check the signatures, awaits and returned shapes of {', '.join(map(get_import_path, classes))}"
+    return RunError(f"{message}\n{details}; `simdist --debug run ...` shows the traceback")

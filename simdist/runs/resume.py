@@ -17,6 +17,7 @@ from simdist.results.io.schemas import Environment, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
 from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
+from simdist.runs.code_hash import hash_user_code
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
@@ -131,6 +132,8 @@ def resume_locked(
         job = replace(job, notes=(*job.notes, CORPUS_NOTE))
         environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
     environment = update_partition_record(scenario, task, environment)
+    if summary.get("steps") == 0 and CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:
+        environment = {**environment, "own_code": hash_user_code(scenario.to_dict())}  # no step ran the old code
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes), **describe_model(scenario)}

@@ -66,6 +66,8 @@ class Session:
         self.tracker_logger = NULL_LOGGER
         #: Whether this session has run a step, not counting steps restored from a checkpoint.
         self.has_stepped = False
+        #: Whether lockstep workers share stacked tensors, once the checkpoint to resume from is known.
+        self.stacked: bool | None = None
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
         self.clear()

@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from simdist.compat.keys import DOTTED_KEYS, rename_keys
 from simdist.errors import InputError, SimdistError
+from simdist.files.entry_points import is_entry_point_for
 from simdist.files.yaml_io import parse_yaml
 from simdist.named_config import to_plain_data
 from simdist.network.builtin_topologies.rail_optimised import RailOptimised
@@ -124,7 +125,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
             parent, old = parent[part], getattr(old, part)
         if not isinstance(parent.get(last), dict):
             parent[last] = {}
-        elif changes[key] != parent[last].get(choice):
+        elif changes[key] != (current := parent[last].get(choice)) and not is_entry_point_for(changes[key], current):
             previous = getattr(old, last)
             if key == "network.topology" and _has_own_links(changes[key]):
                 shared = shared - {"bandwidth", "latency"}

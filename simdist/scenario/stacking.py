@@ -26,6 +26,16 @@ def list_per_worker_methods(scenario: Scenario) -> list[str]:
     return [cls.__name__ for cls in find_custom_methods(scenario) if not cls.supports_stacking]
 
 
+def explain_unstacked(scenario: Scenario) -> str:
+    """Return the note for a run that asks for stacked workers, but runs them one at a time."""
+    if not (names := list_per_worker_methods(scenario)):
+        return "engine: workers run one at a time, as they did up to the checkpoint"
+    return (
+        f"engine: workers run one at a time, which is slower than stacked. If {' and '.join(names)} can take leading "
+        "dimensions that index workers, set `supports_stacking = True` in the class"
+    )
+
+
 def _iter_settings(value: Any) -> Iterator[Settings]:
     if isinstance(value, Settings):
         yield value

@@ -18,6 +18,7 @@ from simdist.scenario.loading import override
 from simdist.studies.budgets import count_trained_steps
 from simdist.studies.settings import StudySettings
 from simdist.studies.tuning import Candidate
+from simdist.user_frames import describe_error
 
 #: The first step includes warm-up and the last includes evaluation, so three are needed to time a plain step.
 DRY_RUN_STEPS = 3
@@ -49,7 +50,7 @@ def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimat
                 trial, reported = _estimate_wall_times(method.scenario, scratch / "run", study.networks)
             except SimdistError as error:
                 # Drop hints that refer to the temporary folder, which is about to be deleted.
-                message = "\n".join(line for line in str(error).splitlines() if str(scratch) not in line)
+                message = "\n".join(line for line in describe_error(error).splitlines() if str(scratch) not in line)
                 raise InputError(
                     f"method {method.label!r} failed in a {DRY_RUN_STEPS}-step dry run: {message or error}"
                 ) from None

@@ -32,7 +32,7 @@ def check_existing_runs(study: StudySettings, methods: Sequence[Candidate], out:
     results = [read_yaml(run / "scenario.yaml") for run in runs if run.parent == out / "runs" and not is_vacant(run)]
     taken = {(saved.get("label"), saved.get("seed")) for saved in results}
     for run in runs:
-        if is_vacant(run):  # The run was killed while its folder was being created; the next run reuses the folder.
+        if is_vacant(run):  # The run has no results, so the next run reuses the folder.
             continue
         saved = read_yaml(run / "scenario.yaml", SavedScenario)
         reported = run.parent == out / "runs"
@@ -65,10 +65,23 @@ def check_existing_tuning(tuning: TuningSettings, methods: Sequence[Candidate], 
     """Check that overwriting ``tuning.json`` would not drop results for methods or keys that are no longer tuned.
 
     Raises:
-        InputError: if a result would be lost.
+        InputError: if a result would be lost, or stored trials ran other code.
     """
     if detect_folder_kind(out) != "tuning":
         return
+    # The search would otherwise come upon stale trials one batch at a time.
+    stale = {
+        run.parent: mismatch
+        for run in find_run_folders(out)
+        if not is_vacant(run)
+        and (method := find_method(run, methods, tuning, trial=True))
+        and "the code of " in (mismatch := describe_mismatch(run, method, tuning, trial=True))
+    }
+    if stale:
+        raise InputError(
+            f"--out: got {str(out)!r}, which contains trials of another scenario ({next(iter(stale.values()))}); use "
+            f"another --out, or delete them with `{_format_rm_command(list(stale))}` and rerun the command"
+        )
     current = {method.label: tuning.grids(method.label) for method in methods}
     try:
         earlier = TuningFile.model_validate(read_json(out / TUNING_FILE, TuningFile)).methods

@@ -21,6 +21,7 @@ from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.branching import make_branching_launcher
+from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.runner import Point, PointOutcome, expand_sweep, is_point_finished, match_renamed, run_sweep
@@ -160,7 +161,7 @@ def _raise_on_failures(outcomes: Sequence[PointOutcome]) -> None:
     """Raise RunError if any run failed. Divergence counts as a result, not a failure."""
     failed = [outcome for outcome in outcomes if outcome.summary.get("status") not in ("done", "diverged")]
     if failed:
-        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+        details = format_failures(failed)
         raise RunError(f"{len(failed)} of {len(outcomes)} runs failed; rerun the command to retry them:\n{details}")
 
 

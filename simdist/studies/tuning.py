@@ -26,12 +26,13 @@ from simdist.results.io.schemas import read_steps, read_yaml
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
+from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.naming import LABEL, folder_name, value_label
 from simdist.runs.sweep.runner import (
     Launcher,
     Point,
     diff_saved_scenario,
-    is_point_finished,
+    find_finished_points,
     read_summary,
     relabel,
     run_points,
@@ -247,16 +248,14 @@ def _run_trials(
     Raises:
         RunError: if a run fails for a reason other than divergence.
     """
-    ready = [
-        point for point in points if is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=True)
-    ]
-    names = {point.name for point in ready}
+    names = find_finished_points(points, out, or_diverged=True)
+    ready = [point for point in points if point.name in names]
     outcomes = run_points([point for point in points if point.name not in names], (), out, carry_out, board, publish)
     failed = [
         outcome for outcome in outcomes if outcome.status == "failed" and outcome.summary.get("status") != "diverged"
     ]
     if failed:
-        details = "\n".join(f"  {outcome.point.name}: {outcome.message}" for outcome in failed)
+        details = format_failures(failed)
         raise RunError(
             f"{len(failed)} runs failed, so tuning cannot continue; rerun the command to retry them:\n{details}"
         )

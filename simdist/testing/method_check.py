@@ -13,13 +13,14 @@ from typing import Any
 
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
-from simdist.errors import InputError, RunError, SimdistError
+from simdist.errors import InputError, RunError
 from simdist.optimizers import Rule
 from simdist.registry import reject_during_import
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Schedule
 from simdist.testing.invariants import CHECKS, ByteFormula, Case, NotApplicable
+from simdist.user_frames import describe_error
 
 #: The scenario key of each kind of method.
 _KEYS = {Rule: "optimizer", Codec: "wire.grads", Aggregation: "compression.replicas", Schedule: "schedule"}
@@ -158,7 +159,7 @@ def _run_check(name: str, case: Case, report: CheckReport) -> None:
             report.skipped[name] = str(reason)
         return
     except Exception as error:  # User code can raise anything.
-        text = str(error) if isinstance(error, SimdistError) else f"{type(error).__name__}: {error}"
+        text = describe_error(error)
         # Advice on resuming does not apply to a temporary folder.
         problem, cause = "\n".join(line for line in text.splitlines() if str(case.folder) not in line) or text, error
     if problem:

@@ -157,8 +157,15 @@ def test_run_hands_everything_over(call: Call, runs: FakeRuns, scenario: str, tm
     ],
 )
 def test_errors_have_one_message_and_a_status(
-    call: Call, runs: FakeRuns, scenario: str, error: BaseException, status: int, fragments: list[str]
+    call: Call,
+    runs: FakeRuns,
+    scenario: str,
+    error: BaseException,
+    status: int,
+    fragments: list[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("simdist.user_frames._is_user_frame", lambda *_: False)  # the fake stands for simdist's code
     runs.failing[0] = error
     got, _, message = call("run", scenario)
     assert got == status

@@ -115,7 +115,7 @@ def test_thirty_adamw_steps_lower_the_loss() -> None:
         ({"mlp": "gelu"}, "swiglu"),
         ({"corpus": "stdlibs"}, "Did you mean 'stdlib'"),
         ({"validation_batches": 0}, "above zero"),
-        ({"widht": 12}, "Extra inputs"),
+        ({"widht": 12}, "widht"),
     ],
 )
 def test_bad_settings_are_refused(changes: dict[str, object], message: str) -> None:

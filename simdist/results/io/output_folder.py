@@ -8,6 +8,7 @@ Until they are all written, a hidden file flags the folder as incomplete, so it 
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import time
 from collections.abc import Iterator
@@ -38,6 +39,10 @@ _INITIAL_FILES = frozenset(
     {_INCOMPLETE, "scenario.yaml", "environment.json", "sweep.yaml", "study.yaml", "tuning.json"}
     | {"plan.json", "program.json", "summary.json"}
     | {"steps.parquet", "ledger.parquet", "diagnostics.parquet"}
+)
+#: the files of a run without steps; any other, such as a checkpoint or the user's notes, protects the folder
+_UNSTARTED_RUN_FILES = frozenset(
+    {"scenario.yaml", "environment.json", "summary.json", "steps.parquet", "ledger.parquet", "diagnostics.parquet"}
 )
 #: entries that file systems create by themselves
 _IGNORED = frozenset({"lost+found", ".DS_Store"})
@@ -114,7 +119,7 @@ class FolderClaim:
 def claim_folder(path: Path, kind: FolderKind, *, several: bool = False, made: bool = False) -> Iterator[FolderClaim]:
     """Create and lock an output folder for the duration of the ``with`` block, without overwriting any results.
 
-    An existing folder is accepted if it is empty or simdist left it incomplete.
+    An existing folder is accepted if it holds no results (:func:`is_vacant`).
 
     Args:
         several: also accept an existing multi-run folder (such as a sweep) of the requested kind, in order to resume
@@ -149,13 +154,23 @@ def claim_folder(path: Path, kind: FolderKind, *, several: bool = False, made: b
 
 
 def is_vacant(path: Path) -> bool:
-    """Return whether a folder is free for new results: missing, empty, or left incomplete by simdist."""
+    """Return whether a folder is free for new results: missing, empty, incomplete, or a run that failed to start."""
     if not path.exists():
         return True
     names = {entry.name for entry in path.iterdir()} - _IGNORED
+    if names - {"trace.json"} == _UNSTARTED_RUN_FILES:
+        return _failed_before_first_step(path)
     return not names or (
         _INCOMPLETE in names and all(name in _INITIAL_FILES or name.endswith(TEMP_SUFFIX) for name in names)
     )
+
+
+def _failed_before_first_step(run: Path) -> bool:
+    try:
+        summary = json.loads((run / "summary.json").read_bytes()) if (run / "summary.json").is_file() else {}
+        return (summary["status"], summary["steps"]) == ("failed", 0)
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return False
 
 
 def _check_resumable(path: Path, kind: FolderKind, several: bool, advice: str) -> None:

@@ -234,7 +234,8 @@ def _staged(
         except BaseException as error:
             failure = land()
             if isinstance(error, (SimdistError, KeyboardInterrupt)):
-                raise type(error)("\n".join(filter(None, [location.display(str(error)), failure]))) from error
+                rebuild = error.with_message if isinstance(error, SimdistError) else type(error)
+                raise rebuild("\n".join(filter(None, [location.display(str(error)), failure]))) from error
             if failure:
                 tell(failure)
             raise

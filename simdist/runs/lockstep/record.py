@@ -39,7 +39,8 @@ class LockstepRecord:
         session.clear()
         # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
         share_cpus = bool(session.extra.get("recoveries"))
-        self.engine = resources.enter_context(build_engine(session.scenario, session.job, ray_address, share_cpus))
+        engine = build_engine(session.scenario, session.job, ray_address, share_cpus, session.stacked)
+        self.engine = resources.enter_context(engine)
         self._ranks = RankMonitor(session.log)
         self.clock = LockstepClock(session.step_simulator)
         self.program = ProgramFile()

@@ -14,6 +14,7 @@ from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
+from simdist.files.entry_points import is_entry_point_for
 from simdist.registry import to_absolute_import_path
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.repetition import get_repetition
@@ -72,6 +73,8 @@ def _drop_replaced_section(data: dict[str, Any], key: str, values: Iterable[Any]
         if key not in (section, f"{section}.{choice}") or not isinstance(old, Mapping):
             continue
         name = str(old.get(choice))
+        if any(is_entry_point_for(value, name) for value in values):
+            continue
         if ":" in name and name not in [to_absolute_import_path(value) for value in values if isinstance(value, str)]:
             del inside[last]
             inside |= {last: left} if (left := {key: old[key] for key in shared if key in old}) else {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol
 
 from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
-from simdist.errors import InputError, SimdistError
+from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.config_diff import flatten_with_indices
 from simdist.results.io.atomic import atomic_file
@@ -28,6 +28,7 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
 from simdist.units import format_time
 from simdist.url_redaction import redact_data
+from simdist.user_frames import LOCATION_PREFIX, describe_error
 
 #: One point of a sweep.
 Point = combinations.GridPoint[Scenario]
@@ -65,6 +66,8 @@ class PointOutcome:
     message: str = ""
 
     def __str__(self) -> str:
+        if LOCATION_PREFIX in self.message:
+            return "failed in user code; the error follows the last run"
         if self.status != "done":
             return {"skipped": "already finished, skipped", "failed": f"failed: {self.message}"}[self.status]
         loss, seconds = self.summary.get("final_val_loss"), self.summary.get("wall_seconds")
@@ -89,12 +92,15 @@ def read_summary(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def is_point_finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = False) -> bool:
+def is_point_finished(
+    folder: Path, wanted: Mapping[str, Any], *, or_diverged: bool = False, others: Iterable[Path] = ()
+) -> bool:
     """Return whether ``folder`` contains the finished run of a sweep point. If not, the point can be run or resumed.
 
     Args:
         wanted: the point's scenario, as plain data.
         or_diverged: whether a diverged run counts as finished, since rerunning it would give the same result.
+        others: further runs of other scenarios, for the error to list.
 
     Raises:
         InputError: if the folder contains anything other than this point's run.
@@ -110,12 +116,23 @@ def is_point_finished(folder: Path, wanted: Mapping[str, Any], *, or_diverged: b
     done = summary.get("status") == "done" and summary.get("steps", wanted["steps"]) >= wanted["steps"]
     done = done or (or_diverged and summary.get("status") == "diverged")
     if differences := diff_saved_scenario(folder, wanted):
+        stale = [str(one) for one in dict.fromkeys([folder, *others])]
         raise InputError(
             f"--out: got {str(folder)!r}, which holds {'the finished' if done else 'an unfinished'} run of another "
-            f"scenario ({differences}); expected a new folder: choose another --out, or delete this one: "
-            f"rm -r {shlex.quote(str(folder))}"
+            f"scenario ({differences}); expected a new folder: choose another --out, or delete "
+            f"{f'all {len(stale)} such runs' if stale[1:] else 'this one'}: rm -r {shlex.join(stale)}"
         )
     return done or _reject_symlink(folder)
+
+
+def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: bool = False) -> set[str]:
+    """Return the names of the points for which :func:`is_point_finished` holds. An error lists all stale runs."""
+    wanted = {point.name: point.scenario.to_dict() for point in points}
+    runs = (name for name in wanted if detect_folder_kind(out / name) == "run" and not is_vacant(out / name))
+    stale = (out / name for name in runs if diff_saved_scenario(out / name, wanted[name]))
+    return {
+        name for name in wanted if is_point_finished(out / name, wanted[name], or_diverged=or_diverged, others=stale)
+    }
 
 
 def _reject_symlink(folder: Path) -> Literal[False]:
@@ -250,11 +267,7 @@ def run_sweep(
     with claim_folder(out, "sweep", several=True) as claim:
         renamed = match_renamed(all_points, sweep, out)
         all_points = [renamed.get(point.name, point) for point in all_points]
-        ready = {
-            point.name
-            for point in all_points
-            if is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=or_diverged)
-        }
+        ready = find_finished_points(all_points, out, or_diverged=or_diverged)
         warn_of_reuse(out)
         with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
             draft.write_text(sweep.to_yaml(), encoding="utf-8")
@@ -381,4 +394,4 @@ def run_or_resume_point(
 
 def format_point_error(error: Exception) -> str:
     """Format an exception as a user-facing message, adding the type name unless it is a simdist error."""
-    return str(error) if isinstance(error, SimdistError) else f"{type(error).__name__}: {error}"
+    return describe_error(error)

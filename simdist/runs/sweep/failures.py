@@ -1,0 +1,22 @@
+"""The list of a sweep's failed points, in which a fault in the user's code appears once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from simdist.runs.sweep.runner import PointOutcome
+from simdist.user_frames import LOCATION_PREFIX
+
+
+def format_failures(failed: Iterable[PointOutcome]) -> str:
+    """Return an indented entry for each failure. Points that raised the same error at the same line share one."""
+    groups: dict[tuple[str, ...], tuple[str, list[str]]] = {}
+    for outcome in failed:
+        message, key = outcome.message, [outcome.point.name]
+        if LOCATION_PREFIX in message:
+            # The rest concerns the folder of one point.
+            message = message.partition("\nresults up to step ")[0].replace("\n", "\n  ")
+            key = [re.sub(r"(worker|actor) \d+", "", line) for line in message.splitlines()]
+        groups.setdefault(tuple(key), (message, []))[1].append(outcome.point.name)
+    return "\n".join(f"  {'; '.join(names)}: {message}" for message, names in groups.values())
