@@ -15,7 +15,7 @@ import typer
 
 from simdist.commands.declarations import analysis, launching, setup, training
 from simdist.commands.options import COMPLETION, VERSION, example
-from simdist.commands.output import handle_output, options, report_error
+from simdist.commands.output import handle_output, report_error, set_debug
 from simdist.errors import InputError
 from simdist.machine.safe_stdio import install_safe_streams
 from simdist.machine.signals import exit_immediately, ignore_signals, install_signal_handlers
@@ -65,7 +65,7 @@ def common(
     debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks (also: SIMDIST_DEBUG=1).")] = False,
 ) -> None:
     """Train, time and compare distributed methods without a cluster."""
-    options["debug"] = debug or os.environ.get("SIMDIST_DEBUG", "") not in ("", "0")
+    set_debug(debug)
     _check_names()
     remove_abandoned()
 

@@ -1,4 +1,4 @@
-"""``simdist init``: write a commented starter scenario, the examples or the documentation to the current folder."""
+"""``simdist init``: write a commented starter scenario or method, the examples or the docs to the current folder."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import shutil
 from pathlib import Path
 from string import Template
 
+from simdist.commands.method_template import METHODS, render_method
 from simdist.errors import InputError, suggest
 
 FILE = Path("scenario.py")
+METHOD_FILE = Path("method.py")
 #: Kinds that copy a folder, for users without a source checkout.
 DOCS = "docs"
 EXAMPLES, FOLDER = "examples", Path("scenarios")
@@ -147,7 +149,7 @@ def init_command(kind: str) -> None:
         _copy_docs()
         return
     if kind not in MESHES:
-        known = [*MESHES, EXAMPLES, DOCS]
+        known = [*MESHES, EXAMPLES, DOCS, *([f"--method {kind}"] if kind in METHODS else [])]
         raise InputError(f"got {kind!r}; expected one of {', '.join(known)}.{suggest(kind, known)}")
     replicas, shards, mesh_comment = MESHES[kind]
     imported, definitions, workload = CUSTOM_WORKLOAD if kind == "model" else BUILTIN_WORKLOAD
@@ -163,12 +165,22 @@ def init_command(kind: str) -> None:
         shards=shards,
         network=network,
     )
+    _write_new_file(FILE, text)
+    print(f"Wrote {FILE}. Run it with: python {FILE}")
+
+
+def init_method(kind: str) -> None:
+    """Write ``method.py`` for a kind of method. Raise InputError if it is unknown or the file cannot be created."""
+    _write_new_file(METHOD_FILE, render_method(kind))
+    print(f"Wrote {METHOD_FILE}. Edit its class, then test it and compare it with: python {METHOD_FILE}")
+
+
+def _write_new_file(path: Path, text: str) -> None:
     try:
-        with FILE.open("x", encoding="utf-8") as file:
+        with path.open("x", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
-        raise _write_error(FILE, error) from error
-    print(f"Wrote {FILE}. Run it with: python {FILE}")
+        raise _write_error(path, error) from error
 
 
 def find_examples() -> Path:

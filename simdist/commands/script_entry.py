@@ -6,12 +6,14 @@ import itertools
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any, Literal, NoReturn
 
 from simdist.commands.cli import app, run_and_exit
-from simdist.errors import InputError, suggest
+from simdist.commands.output import report_error, set_debug
+from simdist.errors import InputError, suggest, trap_exit
 from simdist.named_config import to_plain_data
 from simdist.registry import register_script, reject_during_import
 from simdist.scenario import KINDS
@@ -34,6 +36,7 @@ def main(
     retime: Grid | None = None,
     report: bool = False,
     args: Sequence[str] | None = None,
+    test: Callable[[], object] | None = None,
 ) -> NoReturn:
     """Run the calling script with the options of the ``simdist`` command, then exit.
 
@@ -49,6 +52,7 @@ def main(
         retime: network settings under which to re-simulate the timing of a sweep's runs (``--retime``).
         report: whether a sweep also writes and summarizes its report (``--report``).
         args: command-line arguments; defaults to ``sys.argv[1:]``.
+        test: a function to call before the default command, which does not run if it raises. It prints to stderr.
 
     Raises:
         InputError: if called from a notebook, or while simdist is importing the script.
@@ -84,9 +88,20 @@ def main(
         if {"-h", "--help"} & {*words}:
             print(f"python {file.name} [{'|'.join(COMMANDS)}] [OPTIONS]")
             print(f"runs that simdist command on this script (default: {default}).\n")
+        elif test is not None and name == default and "--version" not in global_options:
+            _run_test(test, "--debug" in global_options)
         app([*global_options, name, str(file), *words], prog_name="simdist")
 
     run_and_exit(dispatch)
+
+
+def _run_test(test: Callable[[], object], debug: bool) -> None:
+    set_debug(debug)
+    try:
+        with redirect_stdout(sys.stderr), trap_exit(InputError):
+            test()
+    except Exception as error:  # User code can raise anything.
+        sys.exit(report_error(error))
 
 
 def _infer_command(file: Path) -> str:

@@ -11,7 +11,6 @@ from simdist.codecs import VariableLengthCodec, codec_named, payload_bytes, sile
 from simdist.codecs.symbol_coding import SYMBOL_CODES
 from simdist.errors import InputError
 from tests.codecs.noises import of_message, seeded, spread
-from tests.pages.blocks import blocks_of
 
 
 def normal(length, seed=0):
@@ -146,9 +145,21 @@ def test_bad_settings_are_rejected(text, match):
         codec_named(text)
 
 
-def test_the_codec_of_the_guide_compresses_its_rounded_values(tmp_path):
-    [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(VariableLengthCodec)" in block.text]
-    (tmp_path / "deflated.py").write_text(block.text)
-    codec, x = codec_named(f"{tmp_path / 'deflated.py'}:Deflated"), normal(1000) * (torch.arange(1000) % 10 == 0)
+class Deflated(VariableLengthCodec):
+    """A cast to bfloat16, followed by zlib."""
+
+    name = "deflated"
+
+    def compress(self, x, noise):
+        raw = x.bfloat16().view(torch.uint8).cpu().numpy().tobytes()
+        return torch.frombuffer(bytearray(zlib.compress(raw)), dtype=torch.uint8)
+
+    def decompress(self, data, length, dtype, noise):
+        raw = zlib.decompress(data.cpu().numpy().tobytes())
+        return torch.frombuffer(bytearray(raw), dtype=torch.bfloat16).to(dtype)
+
+
+def test_custom_codec_compresses_its_rounded_values():
+    codec, x = Deflated(), normal(1000) * (torch.arange(1000) % 10 == 0)
     assert torch.equal(codec.round_trip(x), x.bfloat16().float())
     assert payload_bytes(codec.encode(x, silent)) < x.bfloat16().nbytes / 2

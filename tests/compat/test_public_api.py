@@ -99,7 +99,7 @@ def test_translated_calls():
 
 
 def test_examples_import_documented_names():
-    for file in [*ROOT.glob("docs/how_to/*.md"), *ROOT.glob("scenarios/*.py")]:
+    for file in [*ROOT.glob("simdist/commands/method_templates/*.txt"), *ROOT.glob("scenarios/*.py")]:
         assert not find_imports(file.read_text("utf-8")) - DOCUMENTED, file.name
 
 

@@ -4,9 +4,9 @@ from functools import cache
 
 import pytest
 
+from simdist.commands.method_template import render_method
 from tests.device.cases import METHODS, SCHEDULES, TORCH_OPTIMIZERS, is_uniform
 from tests.device.training import resume, train
-from tests.pages.blocks import blocks_of
 
 pytestmark = pytest.mark.slow
 
@@ -58,8 +58,7 @@ def test_a_run_resumes_on_another_mesh(on_device, tmp_path, name):
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
-def test_stochastic_codec_from_the_guide_matches_cpu(on_device, tmp_path, engine):
-    [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(Codec)" in block.text]
-    (tmp_path / "guide.py").write_text(block.text)
-    changes = {"wire": {"grads": f"{tmp_path / 'guide.py'}:Unbiased"}}
+def test_stochastic_codec_from_the_template_matches_cpu(on_device, tmp_path, engine):
+    (tmp_path / "guide.py").write_text(render_method("codec"))
+    changes = {"wire": {"grads": f"{tmp_path / 'guide.py'}:MyCodec"}}
     on_device(train, changes, name=engine).assert_close(on_device(train, changes, device="cpu"))

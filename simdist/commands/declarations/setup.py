@@ -20,24 +20,35 @@ from simdist.commands.options import (
     prepend_network,
 )
 from simdist.commands.output import handle_output
+from simdist.errors import InputError
 
 app = typer.Typer()
 
 
-@app.command(epilog=example("simdist init hsdp", "simdist init examples"))
+@app.command(epilog=example("simdist init hsdp", "simdist init --method compression"))
 @handle_output
 def init(
     kind: Annotated[
-        str, typer.Argument(metavar="KIND", help="ddp, fsdp, hsdp, model (your own nn.Module), examples or docs.")
-    ] = "fsdp",
+        str | None,
+        typer.Argument(metavar="KIND", help="ddp, fsdp (default), hsdp, model (your own nn.Module), examples or docs."),
+    ] = None,
+    method: Annotated[
+        str | None,
+        typer.Option(metavar="KIND", help="Write method.py instead: a compression, codec, optimizer or schedule."),
+    ] = None,
 ) -> None:
     """Write a commented scenario.py into this folder.
 
     "examples" copies the example scenarios and "docs" the documentation. Existing files are never overwritten.
     """
-    from simdist.commands.init_command import init_command
+    from simdist.commands.init_command import init_command, init_method
 
-    init_command(kind)
+    if method is None:
+        init_command("fsdp" if kind is None else kind)
+    elif kind is None:
+        init_method(method)
+    else:
+        raise InputError(f"--method: got it together with {kind!r}; expected only one of them")
 
 
 @app.command(epilog=example("simdist check scenario.py --set mesh.shards=8"))

@@ -1,4 +1,4 @@
-"""The stochastic rounding codec in ``docs/how_to/codec.md`` runs and behaves as documented."""
+"""The stochastic rounding codec of ``simdist init --method codec`` runs and behaves as documented."""
 
 from __future__ import annotations
 
@@ -9,19 +9,18 @@ import torch
 
 import simdist
 from simdist.codecs import codec_named, payload_bytes
+from simdist.commands.method_template import render_method
 from tests.codecs.noises import seeded
-from tests.pages.blocks import blocks_of
 
 
 @pytest.fixture(autouse=True)
 def shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    [block] = [block for block in blocks_of("docs/how_to/codec.md") if "(Codec)" in block.text]
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "shown.py").write_text(block.text)
+    (tmp_path / "shown.py").write_text(render_method("codec"))
 
 
 def test_it_is_right_in_the_mean_and_takes_half_a_byte() -> None:
-    codec, x = codec_named("shown.py:Unbiased"), torch.linspace(-1, 1, 40).expand(4000, 40)
+    codec, x = codec_named("shown.py:MyCodec"), torch.linspace(-1, 1, 40).expand(4000, 40)
     payload = codec.encode(x, seeded()())
     assert payload_bytes(payload, 4000) == 20 + 4
     got = codec.decode(payload, 40, torch.float32, seeded()())
@@ -38,4 +37,4 @@ def test_it_draws_the_same_on_another_engine() -> None:
     ]
     first, second = (run.steps["train_loss"].to_list() for run in runs)
     assert first == pytest.approx(second, rel=1e-5)
-    assert set(runs[0].ledger["codec"]) >= {"unbiased"}
+    assert set(runs[0].ledger["codec"]) >= {"my_codec"}
