@@ -35,6 +35,8 @@ GROUND = {
     "named_config",
     "compute_types",
     "caller_warnings",
+    "user_frames",
+    "validation_messages",
 }
 
 #: Outside the layers: it may import any package, but never in a cycle.
@@ -66,6 +68,7 @@ ROOMS = {
     "workloads": "program linalg files machine",
     "parallelism": "program optimizers aggregation workloads",
     "schedules": "program linalg codecs aggregation optimizers parallelism workloads files",
+    "contrib": "program optimizers parallelism schedules",
     # the world side
     "communication": "program",
     "network": "files machine",
@@ -90,6 +93,7 @@ ROOMS = {
     # several runs with one purpose
     "studies": "ray scenario results runs files machine",
     "api": "calibration scenario results tracking runs studies files machine",
+    "testing": "codecs aggregation optimizers schedules communication engines scenario results runs api",
     "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs studies "
     "calibration files machine",
 }
@@ -114,7 +118,7 @@ DOORS: dict[str, tuple[str, ...]] = {
     "trackio": ("simdist/tracking/trackio.py",),
     "jinja2": ("simdist/results/reporting/html_report.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
-    "sklearn": ("simdist/workloads/digits.py", "scenarios/sfprompt.py"),
+    "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
     "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
     "peft": ("simdist/workloads/lora.py",),
     "datasets": ("simdist/files/table_reader.py",),
@@ -289,7 +293,8 @@ def test_who_imports_whom() -> None:
             if found.module.split(".")[0] != "simdist" or file in ("simdist/__init__.py", "simdist/__main__.py"):
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
-            if room == COMPAT or within(module, {COMPAT}):
+            # The package `contrib` itself is only a table of names.
+            if room == COMPAT or within(module, {COMPAT}) or (room, module) == ("registry", "contrib"):
                 continue
             allowed = {"__version__", "files"} | GROUND if room in GROUND else {room, *GROUND, *ROOMS[room].split()}
             if module and not within(module, allowed):
