@@ -23,6 +23,9 @@ def launch(
     wire: Mapping[str, str] | None = None,
     loss_pattern: str | None = None,
     ray_address: str | None = None,
+    shapes_only: bool = False,
+    max_steps: int | None = None,
+    losses: str | Path | Mapping[str, Any] | None = None,
 ) -> Run:
     """Run an unmodified ``torch.distributed`` script, as torchrun would, counting its bytes and simulating its time.
 
@@ -36,6 +39,9 @@ def launch(
         wire: a lossy codec for each operation that is to be encoded, such as ``{"all_gather": "int8"}``.
         loss_pattern: a regular expression whose first group finds the loss in the script's output.
         ray_address: address of the Ray cluster to attach to when the engine is ``ray``.
+        shapes_only: whether to run on tensors without data, for the bytes, time and memory of a script of any size.
+        max_steps: the number of steps after which to end the script.
+        losses: with ``shapes_only``, a measured loss curve, as for :func:`simdist.plan`.
 
     Raises:
         InputError: if a setting is invalid or the script does not exist. Nothing has run in that case.
@@ -46,7 +52,11 @@ def launch(
         "args": list(map(str, args)),
         "wire": dict(wire or {}),
         "loss_pattern": loss_pattern,
+        "shapes_only": shapes_only,
+        "max_steps": max_steps,
     }
-    resolved = configure_launch(section, workers, settings or {})
+    resolved = configure_launch(
+        section, workers, {**({} if losses is None else {"losses": losses}), **(settings or {})}
+    )
     folder = launch_script(resolved, None if out is None else Path(out), ray_address=ray_address, log=print_notice)
     return Run(read_run(folder), None, asked=True)

@@ -10,8 +10,12 @@ from typing import Any
 from simdist.errors import InputError, format_command
 from simdist.machine.terminal import print_notice
 from simdist.runs.launch.driver import launch_script
+from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.retime.runner import retime_run
+from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.launch_settings import LaunchSettings
-from simdist.units import format_rate, format_size, format_time
+from simdist.scenario.overrides import override
+from simdist.units import SECONDS_PER_DAY, format_days, format_rate, format_size, format_time
 
 #: Number of kinds of communication that the summary lists.
 _MAX_LISTED = 5
@@ -55,13 +59,24 @@ def run_launch(
     quiet: bool,
     as_json: bool,
     shown: Callable[[Path], str] = str,
+    over: Mapping[str, list[Any]] | None = None,
 ) -> dict[str, Any]:
-    """Launch the script, print the answer, and return the ``--json`` result."""
+    """Launch the script, print the answer, and return the ``--json`` result.
+
+    Args:
+        over: timing settings by dotted key. The launch has their first values, and is retimed for all combinations.
+    """
+    if over:
+        check_timing_keys(over)
+        settings = override(settings, expand_grid(settings, over)[0].changes)
     # With --json, standard output must hold nothing else.
     folder = launch_script(settings, out, ray_address=ray_address, stdout=2 if as_json else None, log=print_notice)
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+    retimed = retime_run(folder, over).rows if over else []
     if not quiet:
-        print("\n" + describe_launch(summary, settings))
+        for changes, result in retimed or [({}, summary)]:
+            title = ", ".join(f"{key}={value}" for key, value in changes.items() if key != "network.bandwidth")
+            print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes)))
         retime = format_command(
             "retime",
             shown(folder),
@@ -70,13 +85,37 @@ def run_launch(
         )
         print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")
-    return {"folder": shown(folder), **summary}
+    others = {"retimed": [{"changes": changes, **result} for changes, result in retimed]} if retimed else {}
+    return {"folder": shown(folder), **summary, **others}
 
 
 def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str:
+    """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
+    where = f"{summary['workers']} workers at {format_rate(settings.network.bandwidth)}"
+    lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
+    if memory := summary.get("peak_memory"):
+        capacity = f" of {format_size(memory['device_bytes'])}" if memory["device_bytes"] else ""
+        used, reserved = (format_size(float(f"{memory[key]:.3g}")) for key in ("in_use_bytes", "reserved_bytes"))
+        sizes = f"{used} in use, {reserved} reserved"
+        lines.insert(1, f"Peak memory: {memory['verdict']} ({sizes}{capacity}, on rank {memory['rank']}).")
+    return "\n".join(lines)
+
+
+def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:
+    seconds, steps = summary["simulated_seconds"], summary["steps"]
+    kind, key = (
+        ("training", "final_train_loss") if summary["final_val_loss"] is None else ("validation", "final_val_loss")
+    )
+    end = "until it diverged" if summary["status"] == "diverged" else f"to {kind} loss {summary[key]:.4g}"
+    return [
+        f"{format_days(seconds / SECONDS_PER_DAY)} {end} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
+        f"The losses are from {summary['imported_losses']['file']}, which must have this script's global batch.",
+    ]
+
+
+def _describe_steps(summary: Mapping[str, Any], where: str) -> list[str]:
     """Return the step time, the communication that dominates it, and a table of the rest."""
     seconds, kinds = summary["step_seconds"], summary["communication"]
-    where = f"{summary['workers']} workers at {format_rate(settings.network.bandwidth)}"
     steady, has_steps = summary.get("steady_steps", {}), summary.get("has_steps", True)
     subject = "A step" if has_steps else "No update was seen. The whole script"
     period = f", averaged over its period of {steady['period']} steps" if (steady.get("period") or 1) > 1 else ""
@@ -102,4 +141,4 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
         total = format_time(summary["simulated_seconds"])
         used = f"; the means are those of steps {steady['first']} to {steady['last']}" if steady else ""
         lines.append(f"{summary['steps']} steps in {total} of simulated time{loss}{used}")
-    return "\n".join(lines)
+    return lines

@@ -46,7 +46,7 @@ class LossCurve:
 
 def read_loss_curve(
     path: str | Path,
-    tokens_per_step: int,
+    tokens_per_step: int | None,
     *,
     run: str | None = None,
     column: str | None = None,
@@ -59,7 +59,7 @@ def read_loss_curve(
 
     Args:
         path: a file, or a folder of event files.
-        tokens_per_step: the plan's global batch size in tokens.
+        tokens_per_step: the global batch size in tokens, or None if it is unknown, as for a launched script.
         run: the run to read, if the source has several.
         column: the loss to compare by. If it is named as a training loss, no validation loss is read.
         train_column: the training loss.
@@ -83,7 +83,7 @@ def read_loss_curve(
         ) from error
 
 
-def _read_curve(path: Path, tokens_per_step: int, options: ColumnOptions, pattern: str | None) -> LossCurve:
+def _read_curve(path: Path, tokens_per_step: int | None, options: ColumnOptions, pattern: str | None) -> LossCurve:
     files = [path]
     if pattern is None and is_event_source(path):
         files, run = find_event_files(path, options.run)
@@ -97,8 +97,10 @@ def _read_curve(path: Path, tokens_per_step: int, options: ColumnOptions, patter
     return _build_curve(table, tokens_per_step, options, path.absolute().name, digest.hexdigest())
 
 
-def _build_curve(table: LossTable, tokens_per_step: int, options: ColumnOptions, name: str, sha256: str) -> LossCurve:
-    if tokens_per_step < 1:
+def _build_curve(
+    table: LossTable, tokens_per_step: int | None, options: ColumnOptions, name: str, sha256: str
+) -> LossCurve:
+    if tokens_per_step is not None and tokens_per_step < 1:
         raise InputError(f"got {tokens_per_step!r} tokens per step; expected at least 1")
     if not table.names:
         raise InputError(f"{table.source}: got no rows; expected at least one step with a loss")
@@ -123,7 +125,7 @@ def _build_curve(table: LossTable, tokens_per_step: int, options: ColumnOptions,
     return LossCurve(losses.get("train", {}), losses.get("validation", {}), name, sha256, columns, table.run, notes)
 
 
-def _read_steps(selection: Selection, tokens_per_step: int, options: ColumnOptions) -> dict[str, Series]:
+def _read_steps(selection: Selection, tokens_per_step: int | None, options: ColumnOptions) -> dict[str, Series]:
     """Return each nonempty loss by ascending completed steps."""
     table, columns = selection.table, selection.columns
     axis = columns.get("step") or columns["tokens"]
@@ -140,9 +142,14 @@ def _read_steps(selection: Selection, tokens_per_step: int, options: ColumnOptio
     densest = max(curves, key=lambda role: len(curves[role].rows))
     curves = {role: sort_points(table, series, axis, role == densest) for role, series in curves.items()}
     if "step" not in columns:
+        if tokens_per_step is None:
+            raise InputError(
+                f"{table.source}: got only tokens ({axis!r}); expected --step-column, or the script's global batch as "
+                "--set launch.tokens_per_step=N"
+            )
         return {role: convert_tokens(table, series, tokens_per_step) for role, series in curves.items()}
     offset = None
-    if "tokens" in columns:
+    if "tokens" in columns and tokens_per_step is not None:
         offset = check_batch(
             selection, positions, tokens_per_step, bool(options.step_column and not options.token_column)
         )

@@ -98,7 +98,8 @@ class LocalRank:
         return Exit(f"exited abruptly with status {status.si_status}")
 
     def _read_input(self, call: Call) -> Tensor:
-        return self.arena.view(call.offset, sum(call.inputs), getattr(torch, call.dtype))
+        numel = sum(call.inputs) if call.placeholder is None else 0
+        return self.arena.view(call.offset, numel, getattr(torch, call.dtype))
 
 
 class RankBlock:
@@ -112,7 +113,7 @@ class RankBlock:
     """
 
     def __init__(self, spec: ScriptSpec, inherited: Sequence[Connection]) -> None:
-        for name in (*PRELOADED, *_list_torch_imports(spec)):
+        for name in (*PRELOADED, *(["torch.distributed.checkpoint"] * spec.shapes_only), *_list_torch_imports(spec)):
             with suppress(ImportError):  # the script reports it, or the name is not a module
                 importlib.import_module(name)
         if spec.flops_per_second is None:
@@ -124,7 +125,7 @@ class RankBlock:
         # The ranks get the signal too, and may need the hub to save a checkpoint.
         signal.signal(signal.SIGINT, lambda number, frame: setattr(self, "_interrupted", True))
 
-    def fork(self, ranks: range) -> list[LocalRank]:
+    def fork(self, ranks: Sequence[int]) -> list[LocalRank]:
         """Start the script on ``ranks``. In their processes, this raises SystemExit once the script has ended."""
         first = len(self._ranks)
         for rank in () if self._interrupted and first else ranks:

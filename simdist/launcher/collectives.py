@@ -22,6 +22,25 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 }
 
 
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Format ranks as ``rank 1``, ``ranks 0, 2`` or ``ranks 0 to 7``."""
+    if len(ranks) > 3 and list(ranks) == list(range(ranks[0], ranks[-1] + 1)):
+        return f"ranks {ranks[0]} to {ranks[-1]}"
+    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+
+
+def name_group(members: tuple[int, ...], copies: int, workers: int) -> str:
+    """Return the ledger's axis for a process group, given the number of earlier groups with the same members."""
+    if not copies and members == tuple(range(workers)):
+        return "workers"
+    return f"workers[{','.join(map(str, members))}]" + f"#{copies}" * (copies > 0)
+
+
+def split_evenly(numel: int, size: int) -> tuple[int, ...]:
+    """Return the number of elements that each of ``size`` ranks reduces."""
+    return tuple(numel * (place + 1) // size - numel * place // size for place in range(size))
+
+
 def describe_call(call: Call) -> str:
     """Return a call's operation, size, options and place in the script, for an error message."""
     size = "" if call.op == "barrier" else f" of {sum(call.inputs) or sum(call.outputs)} {call.dtype}"
@@ -49,6 +68,12 @@ def calls_agree(first: Call, second: Call, i: int, j: int) -> bool:
     if first.op == "broadcast":
         return (first.inputs or first.outputs) == (second.inputs or second.outputs)
     return first.inputs == second.inputs
+
+
+def find_placeholder(calls: Sequence[Call]) -> float | None:
+    """Return the number that the outputs of a collective read as, or None if all its inputs have data."""
+    senders = [call for call in calls if call.inputs] or calls
+    return max((call.placeholder for call in senders if call.placeholder is not None), default=None)
 
 
 def compute_outputs(calls: Sequence[Call], inputs: Sequence[Tensor], seed: int, number: int) -> Sequence[Tensor | None]:

@@ -22,6 +22,7 @@ from simdist.launcher.hub import Hub, RankPort
 from simdist.launcher.lobby import JoinRequest
 from simdist.launcher.protocol import Exit, Failure, Heartbeat, Outcome, ScriptSpec, Spawned
 from simdist.launcher.relay import HostLink, RemoteRank, deliver_frame
+from simdist.launcher.shapes.sample import RankSample
 from simdist.machine.allocator import retain_freed_memory
 
 #: Seconds between checks for ranks that died without closing their connection.
@@ -42,9 +43,11 @@ def serve(driver: Connection) -> None:
     block = RankBlock(spec, [driver, *peers.values()])
     # A script that starts its own ranks must run only once, so the other ranks wait until that is known.
     may_spawn = not peers and (spec.spawn or spec.workers == 1)
-    ranks = block.fork(numbers[:1] if may_spawn else numbers)
+    ranks = block.fork(numbers[:1] if may_spawn or spec.shapes_only else numbers)
     if may_spawn and ranks[0].connection not in wait([block.lobby, ranks[0].connection]):
         outcome = _serve_children(spec, block, ranks[0], driver)
+    elif spec.shapes_only:
+        outcome = _run_sample(spec, block, ranks, driver)
     elif numbers.start == 0:
         ranks += block.fork(numbers[len(ranks) :])
         outcome = _run_hub(spec, block, ranks, [HostLink(peer, other) for other, peer in peers.items()], driver)
@@ -59,19 +62,42 @@ def _run_hub(
     spec: ScriptSpec, block: RankBlock, ranks: Sequence[LocalRank], links: Sequence[HostLink], driver: Connection
 ) -> Outcome:
     ports: list[RankPort] = [*ranks, *(RemoteRank(rank, link) for link in links for rank in link.ranks)]
-    hub, deadline, next_beat = Hub(ports, spec.seed, driver.send), math.inf, 0.0
     with retain_freed_memory(True):
-        for readable in _poll_ranks(block, ranks, links, hub.handle):
-            for link in readable:
-                for frame in link.receive():
-                    hub.handle(*frame)
-            if (now := time.monotonic()) >= next_beat:
-                next_beat = now + POLL_SECONDS
-                driver.send(Heartbeat())
-            if hub.failed:
-                deadline = min(deadline, now + GRACE_SECONDS)
-            if hub.is_idle or now >= deadline:
-                break
+        return _serve_hub(Hub(ports, spec.seed, driver.send, spec.max_steps), block, list(ranks), links, driver)
+
+
+def _run_sample(spec: ScriptSpec, block: RankBlock, ranks: list[LocalRank], driver: Connection) -> Outcome:
+    """Run as few ranks as determine the steps of all. ``ranks`` holds rank 0, which is running already."""
+    sample = RankSample(spec)
+    hub = Hub([], spec.seed, sample.add_step, spec.max_steps, sample)
+    ranks += block.fork(sorted(sample.wanted)[1:])
+    hub.start_ranks(lambda numbers: ranks)
+    outcome = _serve_hub(hub, block, ranks, [], driver)
+    for step in sample.iter_steps():
+        driver.send(step)
+    return outcome._replace(notes=(*outcome.notes, *sample.list_notes()))
+
+
+def _serve_hub(
+    hub: Hub, block: RankBlock, ranks: list[LocalRank], links: Sequence[HostLink], driver: Connection
+) -> Outcome:
+    def start(numbers: list[int]) -> list[LocalRank]:
+        ranks.extend(started := block.fork(numbers))
+        return started
+
+    deadline, next_beat = math.inf, 0.0
+    for readable in _poll_ranks(block, ranks, links, hub.handle):
+        for link in readable:
+            for frame in link.receive():
+                hub.handle(*frame)
+        hub.start_ranks(start)
+        if (now := time.monotonic()) >= next_beat:
+            next_beat = now + POLL_SECONDS
+            driver.send(Heartbeat())
+        if hub.failed:
+            deadline = min(deadline, now + GRACE_SECONDS)
+        if hub.is_idle or now >= deadline:
+            break
     return hub.conclude()
 
 

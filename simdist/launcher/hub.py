@@ -13,14 +13,18 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from simdist.launcher.collectives import calls_agree, compute_outputs, describe_call
-from simdist.launcher.protocol import Call, Exit, Failure, Outcome, Reply, StepRecord, StoreRequest, Wait
+from simdist.launcher.collectives import calls_agree, compute_outputs, describe_call, find_placeholder, name_ranks
+from simdist.launcher.protocol import Call, Exit, Failure, NoData, Outcome, Reply, StepRecord, StoreRequest, Wait
+from simdist.launcher.shapes.roles import MissingRanksError
+from simdist.launcher.shapes.sample import RankSample, fill_absent
 from simdist.launcher.store_state import StoreState
 
 #: At most this many distinct problems are listed in an error.
 _MAX_LISTED = 4
 #: A wait that has expired this often while nothing else happened is a deadlock.
 _MAX_RETRIES = 1000
+#: A rank that has polled the store this often may be waiting for a rank that does not run.
+_MAX_POLLS = 20
 #: Store requests whose order does not matter as long as each key is set once.
 _UNORDERED_ACTIONS = ("set", "get", "wait")
 #: More bytes than this in the store are more than addresses and flags, and get a note.
@@ -43,28 +47,40 @@ class Hub:
     Args:
         ports: The connection to each rank.
         on_step: Called with each step that a rank records.
+        max_steps: Once a rank has had this many steps, calls that can no longer finish end their scripts.
+        sample: If only some ranks run, their record. They come from :meth:`start_ranks` instead of ``ports``.
 
     Attributes:
         failed: Whether a rank has failed or calls do not match. Other ranks may still be running.
     """
 
-    def __init__(self, ports: Sequence[RankPort], seed: int, on_step: Callable[[StepRecord], None]) -> None:
+    def __init__(
+        self,
+        ports: Sequence[RankPort],
+        seed: int,
+        on_step: Callable[[StepRecord], None],
+        max_steps: int | None = None,
+        sample: RankSample | None = None,
+    ) -> None:
         self.failed = False
-        self._ports, self._seed, self._on_step = ports, seed, on_step
+        self._ports, self._seed, self._on_step = dict(enumerate(ports)), seed, on_step
+        self._max_steps, self._steps, self._sample = max_steps, Counter[int](), sample
         self._issued = Counter[tuple[str, tuple[int, ...], int]]()
         #: The calls and inputs of incomplete collectives by group rank, keyed by (group, members, sequence number).
         self._open: dict[tuple[str, tuple[int, ...], int], dict[int, tuple[Call, Tensor]]] = defaultdict(dict)
+        #: The same for the finished collectives that a rank may join later.
+        self._past: dict[tuple[str, tuple[int, ...], int], dict[int, tuple[Call, Tensor]]] = {}
         #: Per receiver: unmatched messages by (group, tag, sender), and unmatched receives.
-        self._messages: list[dict[tuple[str, str, int], deque[tuple[Call, Tensor]]]] = [
-            defaultdict(deque) for _ in ports
-        ]
-        self._receives: list[list[Call]] = [[] for _ in ports]
+        self._messages: dict[int, dict[tuple[str, str, int], deque[tuple[Call, Tensor]]]] = defaultdict(
+            lambda: defaultdict(deque)
+        )
+        self._receives: dict[int, list[Call]] = defaultdict(list)
         #: The reply to each finished call that its rank has not waited for yet, by (rank, number).
-        self._finished: dict[tuple[int, int], int | Reply] = {}
+        self._finished: dict[tuple[int, int], int | Reply | NoData] = {}
         self._waiting: dict[int, Wait | StoreRequest] = {}
         self._store = StoreState()
         #: The logical time in seconds, and its value when each rank last blocked.
-        self._now, self._blocked_at = 0.0, [0.0] * len(ports)
+        self._now, self._blocked_at = 0.0, dict[int, float]()
         #: How often a rank has repeated a request since the last call, step or change of the store.
         self._retries = Counter[tuple[int, Wait | StoreRequest]]()
         #: The first error of each rank.
@@ -82,6 +98,7 @@ class Hub:
             self._post(rank, message, data)
         elif isinstance(message, StepRecord):
             self._retries.clear()
+            self._steps[rank] += message.trains
             if rank not in self._errors:  # the step would lack the communication that failed
                 self._on_step(message)
         elif isinstance(message, Failure):
@@ -93,8 +110,19 @@ class Hub:
         else:
             self._waiting[rank], self._blocked_at[rank] = message, self._now
             self._resume(rank)
-        if self.is_idle and not self.failed and not self._match_any_source():
+        if self.is_idle and not (self.failed or self._lacks_ranks() or self._match_any_source() or self._stop_rank()):
             self._resume_earliest()
+
+    def start_ranks(self, start: Callable[[list[int]], Sequence[RankPort]]) -> None:
+        """If the ranks of a sample are idle and need others, call ``start`` with those."""
+        if self._sample is not None and self.is_idle and not self.failed:
+            try:
+                ranks = self._sample.take_wanted(self._exits)
+            except MissingRanksError as error:
+                self._mismatches.append(str(error))
+                self.failed = True
+            else:
+                self._ports.update(zip(ranks, start(ranks), strict=False))  # none start after Ctrl-C
 
     @property
     def is_idle(self) -> bool:
@@ -107,17 +135,22 @@ class Hub:
         problems = _group_by_text(sorted(self._errors.items())) + self._mismatches
         problems = problems or self._describe_blocked()
         notes = dict.fromkeys(note for exit in exits.values() for note in exit.notes)
-        if unread := sum(len(queue) for channels in self._messages for queue in channels.values()):
+        if unread := sum(len(queue) for channels in self._messages.values() for queue in channels.values()):
             notes[f"{unread} messages were sent but never received"] = None
         if (stored := self._store.written_bytes) > _MAX_STORE_BYTES:
             notes[f"the script wrote {stored} bytes to the store, whose traffic and waits are not counted"] = None
         error = "; ".join(problems[:_MAX_LISTED]) + ("; ..." if len(problems) > _MAX_LISTED else "")
         peak_rss = max((exit.peak_rss for exit in exits.values()), default=0)
-        return Outcome(error or None, tuple(notes), peak_rss, frozenset(self._encoded), frozenset(self._exemptions))
+        shapes = tuple((rank, exit.shapes) for rank, exit in exits.items() if exit.shapes)
+        return Outcome(
+            error or None, tuple(notes), peak_rss, frozenset(self._encoded), frozenset(self._exemptions), shapes
+        )
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def _post(self, rank: int, call: Call, data: Tensor) -> None:
+        if self._sample is not None:
+            self._sample.add_call(rank, call)
         if call.codec is not None:
             self._encoded.add(call.op)
         elif call.exemption:
@@ -136,24 +169,38 @@ class Hub:
     def _join(self, rank: int, call: Call, data: Tensor) -> None:
         number, place = self._issued[call.group, call.members, rank], call.members.index(rank)
         self._issued[call.group, call.members, rank] += 1
-        posted = self._open[call.group, call.members, number]
+        key = call.group, call.members, number
+        posted = self._past.get(key) or self._open[key]
         for other, (earlier, _) in posted.items():
             if not calls_agree(earlier, call, other, place):
                 self._report_mismatch({call.members[other]: earlier, rank: call}, f"collective number {number + 1}")
                 return
+        if key in self._past:  # the rank gets what the others got, to which its own input did not contribute
+            parts = fill_absent(posted, len(call.members))
+            parts[place] = call._replace(placeholder=find_placeholder([one for one, _ in parts])), parts[place][1]
+            self._complete(parts, [place], number)
+            return
         posted[place] = call, data
-        if len(posted) == len(call.members):
-            del self._open[call.group, call.members, number]
-            calls, inputs = zip(*(posted[place] for place in range(len(posted))), strict=True)
-            try:
-                outputs = compute_outputs(calls, inputs, self._seed, number)
-            except Exception as error:  # such as from a user's codec; the host must live to report it
-                for member, one in zip(call.members, calls, strict=True):
-                    self._fail(member, f"called {describe_call(one)}, which raised {type(error).__name__}: {error}")
-                return
-            unequal = any(one.has_unequal_parts for one in calls)
-            for member, one, output in zip(call.members, calls, outputs, strict=True):
-                self._finish(member, one, output, Reply.UNEQUAL_PARTS if unequal else 0)
+        if len(posted) == len(call.members) or (self._sample is not None and self._sample.is_complete(posted)):
+            del self._open[key]
+            if len(posted) < len(call.members):
+                self._past[key] = {other: (one, x.clone()) for other, (one, x) in posted.items()}
+            self._complete(fill_absent(posted, len(call.members)), sorted(posted), number)
+
+    def _complete(self, parts: Sequence[tuple[Call, Tensor]], places: Sequence[int], number: int) -> None:
+        """Finish a collective for the group ranks ``places``, given the call and input of every group rank."""
+        calls, inputs = zip(*parts, strict=True)
+        members, value = calls[0].members, find_placeholder(calls)
+        try:
+            outputs = compute_outputs(calls, inputs, self._seed, number) if value is None else [None] * len(calls)
+        except Exception as error:  # such as from a user's codec; the host must live to report it
+            for place in places:
+                problem = f"called {describe_call(calls[place])}, which raised {type(error).__name__}: {error}"
+                self._fail(members[place], problem)
+            return
+        reply: int | Reply = Reply.UNEQUAL_PARTS if any(calls[place].has_unequal_parts for place in places) else 0
+        for place in places:
+            self._finish(members[place], calls[place], outputs[place], reply if value is None else NoData(reply, value))
 
     def _match_receives(self, rank: int) -> None:
         for receive in [receive for receive in self._receives[rank] if receive.peer is not None]:
@@ -176,11 +223,13 @@ class Hub:
         self._receives[rank].remove(receive)
         if (send.dtype, send.inputs) != (receive.dtype, receive.outputs):
             self._report_mismatch({receive.members[peer]: send, rank: receive}, "a message")
+        elif send.placeholder is not None:
+            self._finish(rank, receive, None, NoData(peer, send.placeholder))
         else:
             self._finish(rank, receive, data, peer)
         return True
 
-    def _finish(self, rank: int, call: Call, output: Tensor | None, reply: int | Reply = 0) -> None:
+    def _finish(self, rank: int, call: Call, output: Tensor | None, reply: int | Reply | NoData = 0) -> None:
         if output is not None and rank not in self._exits:
             self._ports[rank].write(call, output)
         self._finished[rank, call.number] = reply
@@ -195,6 +244,37 @@ class Hub:
             self._reply(rank, self._finished.pop((rank, request.number)))
         elif isinstance(request, StoreRequest) and request.action in _UNORDERED_ACTIONS:
             self._use_store(rank, request)
+
+    def _lacks_ranks(self) -> bool:
+        """Return whether the idle ranks may be waiting for one that has not been started."""
+        if self._sample is None:
+            return False
+        asked = [(rank, x) for rank, x in sorted(self._waiting.items()) if isinstance(x, StoreRequest)]
+        stuck = all(not self._store.is_ready(x) or self._retries[rank, x] > _MAX_POLLS for rank, x in asked)
+        if asked and stuck and not self._sample.wanted:
+            self._sample.require(None, f"rank {asked[0][0]} waited for the store's key {asked[0][1].key!r}")
+        return bool(self._sample.wanted)
+
+    def _stop_rank(self) -> bool:
+        """Cancel a call that waits for a rank which ``max_steps`` has ended, and return whether there was one."""
+        if self._max_steps is None or max(self._steps.values(), default=0) < self._max_steps:
+            return False
+        if any(isinstance(x, StoreRequest) and self._store.is_ready(x) for x in self._waiting.values()):
+            return False
+        # Ranks that have stopped already go last, because the others may yet join their final barrier.
+        waits = [
+            (self._steps[rank], rank, x) for rank, x in self._waiting.items() if isinstance(x, Wait) and x.timeout != 0
+        ]
+        if not waits:
+            return False
+        _, rank, request = min(waits)
+        self._receives[rank] = [call for call in self._receives[rank] if not _awaits(request, call)]
+        for (group, members, _), posted in self._open.items():
+            for place in [at for at, (call, _) in posted.items() if members[at] == rank and _awaits(request, call)]:
+                del posted[place]
+                self._issued[group, members, rank] -= 1
+        self._reply(rank, Reply.STOP)
+        return True
 
     def _resume_earliest(self) -> None:
         """Answer the store request or expire the wait that is due first, if any."""
@@ -242,18 +322,18 @@ class Hub:
             (first, one), (second, other) = sorted(calls.items())
             self._mismatches.append(
                 f"rank {first} called {describe_call(one)}, but rank {second} called {describe_call(other)}; "
-                f"{what} in the group of {_name_ranks(one.members)} must be the same on both"
+                f"{what} in the group of {name_ranks(one.members)} must be the same on both"
             )
         self.failed = True
 
     def _describe_blocked(self) -> list[str]:
         blocked: list[tuple[int, str]] = []
         for (_, members, _), posted in self._open.items():
-            absent = [rank for place, rank in enumerate(members) if place not in posted]
+            absent = [rank for place, rank in enumerate(members) if place not in posted and rank in self._ports]
             ended = " before exiting" if all(rank in self._exits for rank in absent) else ""
             for place, (call, _) in posted.items():
                 blocked.append(
-                    (members[place], f"called {describe_call(call)}, but {_name_ranks(absent)} did not{ended}")
+                    (members[place], f"called {describe_call(call)}, but {name_ranks(absent)} did not{ended}")
                 )
         for rank, request in self._waiting.items():
             if isinstance(request, StoreRequest):
@@ -273,11 +353,4 @@ def _group_by_text(texts: Iterable[tuple[int, str | None]]) -> list[str]:
     ranks: dict[str | None, list[int]] = defaultdict(list)
     for rank, text in texts:
         ranks[text].append(rank)
-    return [f"{_name_ranks(list(dict.fromkeys(some)))} {text}" for text, some in ranks.items()]
-
-
-def _name_ranks(ranks: Sequence[int]) -> str:
-    """Format ranks as ``rank 1``, ``ranks 0, 2`` or ``ranks 0 to 7``."""
-    if len(ranks) > 3 and list(ranks) == list(range(ranks[0], ranks[-1] + 1)):
-        return f"ranks {ranks[0]} to {ranks[-1]}"
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+    return [f"{name_ranks(list(dict.fromkeys(some)))} {text}" for text, some in ranks.items()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import StepOps
 
@@ -12,6 +12,8 @@ from simdist.communication.descriptors import StepOps
 ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
 #: Seconds that a rank has to exit once it is told to.
 EXIT_SECONDS = 10.0
+#: The file in ``ScriptSpec.scratch`` whose modification time is the start of the launch.
+START_FILE = "start"
 #: The columns of ``steps.parquet`` that simdist fills, and that a script therefore cannot log.
 RESERVED_COLUMNS = frozenset(
     {"step", "sent_bytes_total", "sent_bytes_per_worker"}
@@ -25,6 +27,7 @@ class ScriptSpec:
 
     Attributes:
         flops_per_second: The simulated device's speed, to convert measured seconds to FLOPs; None to count FLOPs.
+        scratch: With ``shapes_only``, the temporary folder for what the script must not write elsewhere.
     """
 
     script: str
@@ -41,6 +44,10 @@ class ScriptSpec:
     cuda_available: bool = True
     flops_per_second: float | None = None
     spawn: bool = False
+    max_steps: int | None = None
+    shapes_only: bool = False
+    ranks: tuple[int, ...] | Literal["all"] = ()
+    scratch: str = ""
 
 
 class Call(NamedTuple):
@@ -59,6 +66,7 @@ class Call(NamedTuple):
         offset: Position of the data in the arena, in bytes.
         site: The script's line that made the call, for error messages.
         exemption: Why the codec that ``--wire`` selects for ``op`` does not apply, if it does not.
+        placeholder: If the input, or without one the output, has no data: the number that it reads as.
     """
 
     number: int
@@ -74,6 +82,7 @@ class Call(NamedTuple):
     offset: int = 0
     site: str = ""
     exemption: str = ""
+    placeholder: float | None = None
 
     @property
     def has_unequal_parts(self) -> bool:
@@ -84,7 +93,7 @@ class Call(NamedTuple):
 class Wait(NamedTuple):
     """Blocks a rank until the output of its call ``number`` is in its arena, or for ``timeout`` seconds.
 
-    The reply is a :class:`Reply`, or else a message's source.
+    The reply is a :class:`Reply`, :class:`NoData`, or else a message's source.
     """
 
     number: int
@@ -101,10 +110,22 @@ class StoreRequest(NamedTuple):
 
 
 class Reply(Enum):
-    """The replies that are not values: a wait has expired, or a collective has finished and had unequal parts."""
+    """The replies that are not values: a wait has expired, a collective had unequal parts, or ``max_steps`` is over."""
 
     TIMEOUT = auto()
     UNEQUAL_PARTS = auto()
+    STOP = auto()
+
+
+class NoData(NamedTuple):
+    """Wraps the reply to a call whose output is a placeholder that reads as ``value``."""
+
+    reply: int | Reply
+    value: float
+
+
+class StepLimitReached(SystemExit):
+    """Ends a script after ``max_steps``, as ``sys.exit()`` would."""
 
 
 class Failure(NamedTuple):
@@ -120,6 +141,7 @@ class StepRecord(NamedTuple):
         structure: Identifies the step's operations among those that the rank has sent.
         waves: Those operations, or None if an earlier record with this ``structure`` carried them.
         trains: False for work that continues the previous step, such as what a script does after its last.
+        owner: The rank whose ``structure`` this is, if not ``rank``.
     """
 
     rank: int
@@ -127,6 +149,29 @@ class StepRecord(NamedTuple):
     waves: StepOps | None
     metrics: dict[str, float]
     trains: bool = True
+    owner: int | None = None
+
+
+class DeviceMemory(NamedTuple):
+    """A rank's peak bytes: those in use, and the sum over its streams' pools, which a caching allocator reserves."""
+
+    in_use: int
+    reserved: int
+
+
+class ShapeReport(NamedTuple):
+    """What a rank has observed with ``shapes_only``.
+
+    Attributes:
+        reads: The script's lines that read a placeholder.
+        spared: The files that it was kept from writing or deleting.
+        groups: The members of all process groups in the order of their creation, including those without this rank.
+    """
+
+    memory: DeviceMemory
+    reads: tuple[str, ...]
+    spared: tuple[str, ...]
+    groups: tuple[tuple[int, ...], ...]
 
 
 class Exit(NamedTuple):
@@ -135,6 +180,7 @@ class Exit(NamedTuple):
     error: str | None
     notes: tuple[str, ...] = ()
     peak_rss: int = 0
+    shapes: ShapeReport | None = None
 
 
 class Outcome(NamedTuple):
@@ -143,6 +189,7 @@ class Outcome(NamedTuple):
     Attributes:
         encoded: The operations to which a codec was applied.
         exemptions: The pairs of an operation and a reason why one of its calls was not encoded.
+        shapes: With ``shapes_only``, each rank that ran and its report.
     """
 
     error: str | None
@@ -150,6 +197,7 @@ class Outcome(NamedTuple):
     peak_rss: int = 0
     encoded: frozenset[str] = frozenset()
     exemptions: frozenset[tuple[str, str]] = frozenset()
+    shapes: tuple[tuple[int, ShapeReport], ...] = ()
 
     def explain_unencoded(self, op: str) -> str:
         """Return why the codec for ``op`` was never applied."""

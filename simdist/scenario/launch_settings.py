@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
@@ -13,11 +13,12 @@ from simdist.engines.settings import EngineSettings
 from simdist.files.yaml_io import dump_yaml
 from simdist.launcher.protocol import ENCODED_OPS as ENCODED_OPS
 from simdist.launcher.protocol import RESERVED_COLUMNS
+from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName, Label
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import OVERLAP, Conditions, MeshSettings, OverlapSetting, check_overlap_source
 from simdist.scenario.validation_errors import validate_settings
-from simdist.settings import NonNegativeInt, PositiveInt, Settings
+from simdist.settings import Coerced, NonNegativeInt, PositiveInt, Settings
 
 
 class ScriptSettings(Settings):
@@ -41,7 +42,13 @@ class ScriptSettings(Settings):
             ``measured`` takes the CPU time of each rank's main thread, which is not reproducible.
         spawn: whether the script may start its own ranks, as with ``torch.multiprocessing.spawn``. It then runs alone
             until it does so or calls ``init_process_group`` itself. Null looks for such calls in the script's file.
+        max_steps: the number of steps after which the script is ended, as by ``sys.exit()``. Null lets it finish.
+        shapes_only: whether the script runs on tensors without data, and on as few ranks as stand for all.
+        ranks: with ``shapes_only``, further ranks to run, or ``all``.
+        tokens_per_step: the script's global batch, for a curve in ``losses`` that counts tokens.
     """
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"max_steps", "shapes_only", "ranks", "tokens_per_step"})
 
     script: str
     args: tuple[str, ...] = ()
@@ -54,6 +61,10 @@ class ScriptSettings(Settings):
     cuda_available: bool = True
     compute: Literal["flops", "measured"] = "flops"
     spawn: bool | None = None
+    max_steps: PositiveInt | None = None
+    shapes_only: bool = False
+    ranks: tuple[NonNegativeInt, ...] | Literal["all"] = ()
+    tokens_per_step: PositiveInt | None = None
 
     @field_validator("wire")
     @classmethod
@@ -61,13 +72,8 @@ class ScriptSettings(Settings):
         for op in value:
             if op not in ENCODED_OPS:
                 raise ValueError(f"got the operation {op!r}; expected one of {', '.join(ENCODED_OPS)}")
-        if not value:
-            return value
-        from simdist.codecs import VariableLengthCodec  # Imported lazily: it loads torch.
-        from simdist.codecs.config import get_cached_codec
-
         for op, codec in value.items():
-            if isinstance(get_cached_codec(codec), VariableLengthCodec) and op != "send":
+            if _has_variable_length(codec) and op != "send":
                 raise ValueError(
                     f"got {codec!r} for {op}, but its size depends on the data and a script's collectives have fixed "
                     "sizes; expected a codec such as 'topk', or this one for 'send' only"
@@ -100,7 +106,10 @@ class LaunchSettings(Conditions):
         launch: the script and how it is observed.
         overlap: the policy for overlapping communication with computation.
         engine: where the ranks run: ``inline`` on this machine, or on ``ray``.
+        losses: with ``launch.shapes_only``, a measured loss curve over which the script's steps are repeated.
     """
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"losses"})
 
     name: FolderName = "launch"
     label: Label | None = None
@@ -108,6 +117,32 @@ class LaunchSettings(Conditions):
     launch: ScriptSettings
     overlap: OverlapSetting = Field(default_factory=lambda: OVERLAP.instantiate("streams"))
     engine: EngineSettings = Field(default_factory=EngineSettings)
+    losses: Coerced[LossSettings] | None = None
+
+    @model_validator(mode="after")
+    def _check_shapes_only(self) -> LaunchSettings:
+        script = self.launch
+        if script.tokens_per_step and not self.losses:
+            raise ValueError(f"launch.tokens_per_step: got {script.tokens_per_step}; expected it only with --losses")
+        if not script.shapes_only:
+            for key, given in (("losses", self.losses and self.losses.file), ("launch.ranks", script.ranks)):
+                if given:
+                    raise ValueError(f"{key}: got {given!r}, but all ranks train for real; expected --shapes-only")
+            return self
+        if script.ranks != "all" and max(script.ranks, default=0) >= self.workers:
+            raise ValueError(f"launch.ranks: got {max(script.ranks)}; expected ranks below {self.workers}, or 'all'")
+        codec = script.wire.get("send")
+        conflicts = (
+            ("launch.compute", script.compute, script.compute != "flops", "'flops'"),
+            ("launch.loss_pattern", script.loss_pattern, script.loss_pattern is not None, "a curve from --losses"),
+            ("launch.wire.send", codec, codec and _has_variable_length(codec), "a codec with a fixed size"),
+            ("engine.name", self.engine.name, self.engine.name == "ray", "'inline'"),
+            ("engine.threads", self.engine.threads, (self.engine.threads or 1) > 1, "1"),
+        )
+        for key, value, is_wrong, expected in conflicts:
+            if is_wrong:
+                raise ValueError(f"{key}: got {value!r}, but --shapes-only computes no values; expected {expected}")
+        return self
 
     @model_validator(mode="after")
     def _check_sections(self) -> LaunchSettings:
@@ -138,6 +173,13 @@ class LaunchSettings(Conditions):
 _ENGINE_KEYS = {"name", "threads", "actors", "workers_per_actor", "ports"}
 
 
+def _has_variable_length(codec: str) -> bool:
+    from simdist.codecs import VariableLengthCodec  # Imported lazily: it loads torch.
+    from simdist.codecs.config import get_cached_codec
+
+    return isinstance(get_cached_codec(codec), VariableLengthCodec)
+
+
 def configure_launch(section: Mapping[str, Any], workers: int, changes: Mapping[str, Any]) -> LaunchSettings:
     """Return the settings that run a script from the current directory, with overrides by dotted key.
 
@@ -149,5 +191,7 @@ def configure_launch(section: Mapping[str, Any], workers: int, changes: Mapping[
     """
     script = section["script"] if section.get("module") else Path(section["script"]).stem
     name = re.sub(r"[^\w.+-]+", "-", script).strip(".-") or "launch"
+    if section.get("loss_pattern") and any(key.partition(".")[0] == "losses" for key in changes):
+        changes, section = {**changes, "losses.pattern": section["loss_pattern"]}, {**section, "loss_pattern": None}
     data = {"name": name, "launch": {"directory": str(Path.cwd()), **section}, "mesh": {"replicas": workers}}
     return override(validate_settings(LaunchSettings, data), changes)

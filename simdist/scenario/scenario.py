@@ -32,6 +32,7 @@ from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.param_groups import check_parameter
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.loss_settings import LossSettings
 from simdist.scenario.names import FolderName as FolderName
 from simdist.scenario.names import Label as Label
 from simdist.scenario.privacy import NOISE, PrivacySettings
@@ -43,7 +44,6 @@ from simdist.scenario.sections import (
     CompressionSettings,
     DiagnosticsSettings,
     EvaluationSettings,
-    LossSettings,
     PrecisionSettings,
     WireSettings,
     run_section_check,

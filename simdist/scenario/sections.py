@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
-from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, field_validator, model_validator
+from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, field_validator
 
 from simdist.aggregation.aggregation import Aggregation, compressions
 from simdist.aggregation.attacks import Attack, attacks
@@ -15,7 +14,7 @@ from simdist.errors import InputError
 from simdist.named_config import ComponentKind
 from simdist.optimizers.swa import SWASettings
 from simdist.scenario.timing_config import MeshSettings
-from simdist.settings import AbsolutePath, Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
+from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.units import Seconds
 
 COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
@@ -172,35 +171,3 @@ class CheckpointSettings(Settings):
     every_seconds: Seconds | None = 600.0
     keep: PositiveInt = 2
     save_model: bool | None = None
-
-
-class LossSettings(Settings):
-    """A loss curve that was measured elsewhere, which ``simdist plan`` joins with its times (docs/loss_curves.md).
-
-    A path alone stands for ``file``. Columns with the usual names are found without settings.
-
-    Attributes:
-        file: a CSV, JSON Lines, ``trainer_state.json`` or text file, or a TensorBoard event file or folder.
-        run: the run to take from a file that has several.
-        column: the loss to compare. It counts as the validation loss unless its name says that it is the training loss.
-        train_column: the training loss.
-        step_column: the number of completed optimizer steps.
-        token_column: the number of tokens trained on.
-        pattern: for a text log, a regular expression with the named groups ``step`` or ``tokens``, and ``val_loss``,
-            ``train_loss`` or ``loss``.
-        steps: the length of the run. Null means the curve's last step.
-    """
-
-    file: Annotated[Coerced[AbsolutePath], BeforeValidator(lambda x: os.fspath(x) if isinstance(x, os.PathLike) else x)]
-    run: Annotated[str, Field(coerce_numbers_to_str=True)] | None = None
-    column: str | None = None
-    train_column: str | None = None
-    step_column: str | None = None
-    token_column: str | None = None
-    pattern: str | None = None
-    steps: PositiveInt | None = None
-
-    @model_validator(mode="before")
-    @classmethod
-    def _expand_path(cls, value: Any) -> Any:
-        return {"file": value} if isinstance(value, str | os.PathLike) else value

@@ -7,6 +7,7 @@ from simdist.launcher.protocol import StepRecord
 from simdist.launcher.rank.recorder import Lane, Recorder
 from simdist.runs.launch.record import LaunchRecord
 from simdist.scenario.launch_settings import configure_launch
+from simdist.timing.event import collective_transfers
 
 SETTINGS = {
     "network": {"bandwidth": 8000, "latency": 0, "collectives": "ring"},
@@ -35,12 +36,12 @@ class Script:
     def end_step(self, trains=True):
         self.steps.append((self.recorder.end_step(), trains))
 
-    def simulate(self, **changes):
-        """Return the time at which each step ends on two ranks."""
+    def simulate(self, workers=2, **changes):
+        """Return the time at which each step ends."""
         rows = []
-        record = LaunchRecord(configure_launch({"script": "x.py"}, 2, {**SETTINGS, **changes}), rows.append)
+        record = LaunchRecord(configure_launch({"script": "x.py"}, workers, {**SETTINGS, **changes}), rows.append)
         for number, (waves, trains) in enumerate(self.steps):
-            for rank in range(2):
+            for rank in range(workers):
                 record.add(StepRecord(rank, number, waves, {}, trains))
         record.finish(complete=True)
         return pytest.approx([row["simulated_seconds"] for row in rows])
@@ -103,3 +104,20 @@ def test_what_follows_the_last_step_is_counted_with_it():
         script.wait(script.issue())
     script.end_step(trains=False)
     assert script.simulate() == [3]
+
+
+@pytest.mark.parametrize("collectives", ["ring", "nccl", "gloo"])
+@pytest.mark.parametrize("delay", [0, 0.7, 50])
+def test_deferring_a_collective_does_not_change_times_even_if_another_interrupts_it(monkeypatch, collectives, delay):
+    script = Script()
+    for _ in range(2):
+        first = script.issue()
+        script.compute(delay)
+        second = script.issue("workers[0,1,2,3]#1")
+        for issued in (first, second):
+            script.wait(issued)
+            script.end_step()
+    changes = {"network": {"bandwidth": 8000, "latency": "30ms", "collectives": collectives}}
+    by_flows = script.simulate(4, **changes).expected
+    monkeypatch.setattr(collective_transfers, "MIN_DEFERRED_RANKS", 2)
+    assert script.simulate(4, **changes).expected == pytest.approx(by_flows, rel=1e-12)

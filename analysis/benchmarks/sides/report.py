@@ -25,19 +25,27 @@ def peak_rss_bytes() -> int:
     return peak if sys.platform == "darwin" else peak * 1024
 
 
-def sum_descendant_pss(pid: int) -> int:
-    """Return the summed proportional set size of a process's descendants, in bytes. Needs Linux.
-
-    A page that several processes share is divided among them, so the sum counts it once.
-    """
+def list_descendants(pid: int) -> list[int]:
+    """Return the processes below ``pid``. Needs Linux."""
     children: dict[int, list[int]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # the process has ended
             parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
             children.setdefault(parent, []).append(int(stat.parent.name))
-    total, pending = 0, list(children.get(pid, ()))
+    found, pending = [], list(children.get(pid, ()))
     while pending:
-        pending += children.get(child := pending.pop(), ())
+        found.append(child := pending.pop())
+        pending += children.get(child, ())
+    return found
+
+
+def sum_descendant_pss(pid: int) -> int:
+    """Return the summed proportional set size of a process's descendants, in bytes. Needs Linux.
+
+    A page that several processes share is divided among them, so the sum counts it once.
+    """
+    total = 0
+    for child in list_descendants(pid):
         with suppress(ProcessLookupError, FileNotFoundError):
             lines = Path(f"/proc/{child}/smaps_rollup").read_text(encoding="utf-8").splitlines()
             total += sum(1024 * int(line.split()[1]) for line in lines if line.startswith("Pss:"))

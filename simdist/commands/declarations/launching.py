@@ -11,6 +11,7 @@ from simdist.commands.options import (
     JSON,
     NETWORK,
     OUT,
+    OVER,
     QUIET,
     RAY,
     SET,
@@ -42,6 +43,19 @@ def launch(
     nodes: Annotated[int | None, typer.Option("--nnodes", min=1, metavar="N", help="Nodes, as for torchrun.")] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as with python -m.")] = False,
     standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
+    shapes_only: Annotated[bool, typer.Option("--shapes-only", help="Run without data, at any size.")] = False,
+    max_steps: Annotated[
+        int | None, typer.Option("--max-steps", min=1, metavar="N", help="End the script after N steps.")
+    ] = None,
+    losses: Annotated[
+        str | None, typer.Option("--losses", metavar="FILE", help="Measured loss curve, as for `simdist plan`.")
+    ] = None,
+    # The error for a file that needs one of the next five options names it.
+    loss_run: Annotated[str | None, typer.Option("--loss-run", metavar="NAME", hidden=True)] = None,
+    loss_column: Annotated[str | None, typer.Option("--loss-column", metavar="NAME", hidden=True)] = None,
+    train_loss_column: Annotated[str | None, typer.Option("--train-loss-column", metavar="NAME", hidden=True)] = None,
+    step_column: Annotated[str | None, typer.Option("--step-column", metavar="NAME", hidden=True)] = None,
+    token_column: Annotated[str | None, typer.Option("--token-column", metavar="NAME", hidden=True)] = None,
     wire: Annotated[
         list[str] | None,
         typer.Option("--wire", metavar="OP=CODEC", help="Encode an operation, such as all_gather=int8; repeatable."),
@@ -52,6 +66,7 @@ def launch(
     ] = None,
     out: OUT = None,
     changes: SET = None,
+    over: OVER = None,
     network: NETWORK = None,
     engine: ENGINE = None,
     ray_address: RAY = None,
@@ -60,12 +75,11 @@ def launch(
 ) -> dict[str, Any]:
     """Run a torch.distributed script under a simulated network.
 
-    Replaces torchrun. The script trains for real, every collective is counted, and the run folder works with retime,
-    report and compare.
+    Replaces torchrun. The run folder works with retime, report and compare.
     """
     from simdist.commands.launch_command import count_workers, parse_wire, run_launch
     from simdist.scenario.launch_settings import configure_launch
-    from simdist.scenario.overrides import parse_set
+    from simdist.scenario.overrides import parse_over, parse_set
 
     workers, per_node = count_workers(workers, per_node, nodes, standalone)
     section = {
@@ -75,7 +89,12 @@ def launch(
         "workers_per_node": per_node,
         "wire": parse_wire(wire or []),
         "loss_pattern": loss_pattern,
+        "shapes_only": shapes_only,
+        "max_steps": max_steps,
     }
-    changes = prepend_network(network, changes)
-    settings = configure_launch(section, workers, parse_set(collect_overrides(changes, engine)))
-    return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json)
+    columns = {"column": loss_column, "train_column": train_loss_column, "step_column": step_column}
+    curve = {"file": losses, "run": loss_run, **columns, "token_column": token_column}
+    overrides = parse_set(collect_overrides(prepend_network(network, changes), engine))
+    overrides |= {f"losses.{key}": value for key, value in curve.items() if value is not None}
+    settings = configure_launch(section, workers, overrides)
+    return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json, over=parse_over(over or []))

@@ -9,15 +9,18 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor
 
 from simdist.codecs import native
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp
+from simdist.launcher.collectives import name_group, split_evenly
 from simdist.launcher.protocol import Call
 from simdist.launcher.rank.call_checks import check_count, check_rank, check_reduction
 from simdist.launcher.rank.call_sites import CallSite, find_call_site
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.recorder import Entry, Lane
 from simdist.launcher.rank.work import Transfer
+from simdist.launcher.shapes.placeholders import get_value, is_large, is_weight
 from simdist.launcher.wire import describe_encoded, describe_encoded_part, encode_send
 
 _FLOAT_NAMES = {getattr(torch, name): native(name) for name in ("float64", "float32", "bfloat16", "float16")}
@@ -35,12 +38,7 @@ class Communicator:
     def __init__(self, context: RankContext, members: tuple[int, ...]) -> None:
         self._context, self._members, self._place = context, members, members.index(context.rank)
         # All members create their common groups in the same order, so they agree on this name.
-        copies, whole = context.groups.count(members), members == tuple(range(context.spec.workers))
-        self._axis = (
-            "workers"
-            if whole and not copies
-            else f"workers[{','.join(map(str, members))}]" + f"#{copies}" * (copies > 0)
-        )
+        self._axis = name_group(members, context.groups.count(members), context.spec.workers)
         context.groups.append(members)
         self._lane, self._sent = Lane("group"), 0
         self._last: Transfer | None = None
@@ -90,6 +88,7 @@ class Communicator:
                 root,
                 reduction,
                 site=site.line,
+                placeholder=self._find_placeholder(inputs, outputs),
             )
             call = self._select_codec(call, dtype)
             transfer = Transfer(context, context.hub.post(call, inputs), outputs)
@@ -106,8 +105,10 @@ class Communicator:
         with context.meter.pause():
             op = self._describe_send(peer, x.numel(), dtype, site, f"{self._axis}/{tag}")
             call = Call(0, "send", self._axis, self._members, _name(dtype), (x.numel(),), (), peer, str(tag))
-            call = self._select_codec(call._replace(site=site.line), dtype)
-            if call.codec is not None:
+            call = self._select_codec(call._replace(site=site.line, placeholder=self._find_placeholder([x], [])), dtype)
+            if call.codec is not None and call.placeholder is not None:
+                op = describe_encoded_part(op, call.codec, x.numel(), dtype)
+            elif call.codec is not None:
                 self._sent += 1
                 op, x = encode_send(op, call.codec, x, context.spec.seed, context.rank, self._sent)
             transfer = Transfer(context, context.hub.post(call, [x]), ())
@@ -138,10 +139,19 @@ class Communicator:
             self._context.hub.fail(
                 f"called {op} of a sparse tensor", "dense tensors, such as from nn.Embedding(sparse=False)"
             )
+        if not self._context.spec.shapes_only and any(x.is_meta or isinstance(x, FakeTensor) for x in tensors):
+            self._context.hub.fail(f"called {op} of a meta or fake tensor", "tensors with data, or --shapes-only")
         dtypes = {x.dtype for x in tensors} or {torch.uint8}
         if len(dtypes) > 1:
             raise RuntimeError(f"got {op} with the dtypes {', '.join(sorted(map(_name, dtypes)))}; expected one dtype")
         return dtypes.pop()
+
+    def _find_placeholder(self, inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> float | None:
+        """Return :attr:`Call.placeholder`."""
+        if not self._context.spec.shapes_only:
+            return None
+        values = [value for x in inputs or outputs if (value := get_value(x)) is not None]
+        return max(values, default=1.0 if any(is_weight(x) or is_large(x) for x in (*inputs, *outputs)) else None)
 
     def _begin_message(self) -> tuple[CallSite, frozenset[Entry]]:
         """Return where a message comes from, and the work that it follows."""
@@ -184,12 +194,12 @@ class Communicator:
             transfer.entry = recorder.add(
                 (bare,), self._lane, recorder.current.frontier, action="issue", tag=transfer.tag
             )
+            transfer.stages.append(transfer.entry)
         if call.op == "all_to_all":  # only the hub sees whether the parts between other ranks are equal too
             transfer.on_unequal_parts = partial(self._record_as_messages, site, dtype, encodes)
             recorder.provisional.append(transfer.fetch)
         if call.op == "reduce":  # a reduce-scatter, whose slices then go to the root
-            size, numel = len(self._members), sum(call.inputs)
-            slices = tuple(numel * (place + 1) // size - numel * place // size for place in range(size))
+            slices = split_evenly(sum(call.inputs), len(self._members))
             gather = call._replace(op="gather", inputs=(slices[self._place],), outputs=slices if call.outputs else ())
             transfer.record_end(self._lane)
             transfer.entry = recorder.add(self._list_messages(gather, site, dtype), self._lane)

@@ -15,8 +15,9 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 from simdist.launcher.arena import Arena
-from simdist.launcher.protocol import Call, Failure, Reply, Wait
+from simdist.launcher.protocol import Call, Failure, NoData, Reply, Wait
 from simdist.launcher.rank.call_sites import find_call_site
+from simdist.launcher.shapes.placeholders import fills_storage, get_value, set_value
 
 
 class HubConnection:
@@ -74,7 +75,7 @@ class HubConnection:
         dtype = getattr(torch, call.dtype)
         offset = self._arena.allocate(max(sum(call.inputs), sum(call.outputs)) * dtype.itemsize)
         call = call._replace(number=next(self._numbers), offset=offset)
-        for x in inputs:
+        for x in inputs if call.placeholder is None else ():
             self._arena.view(offset, x.numel(), dtype).view(x.shape).copy_(x.data)
             offset += x.numel() * dtype.itemsize
         self.send(call)
@@ -82,11 +83,17 @@ class HubConnection:
 
     def fetch(self, call: Call, outputs: Sequence[Tensor], timeout: float | None = None) -> int | Reply:
         """Block until ``call`` has finished, fill ``outputs``, and return the reply to the :class:`Wait`."""
-        reply: int | Reply = self.ask(Wait(call.number, timeout))
-        if reply is Reply.TIMEOUT:
+        reply: int | Reply | NoData = self.ask(Wait(call.number, timeout))
+        if isinstance(reply, NoData):
+            for x in outputs:
+                set_value(x, reply.value)
+            reply, outputs = reply.reply, ()
+        elif reply in (Reply.TIMEOUT, Reply.STOP):
             return reply
         dtype, offset = getattr(torch, call.dtype), call.offset
         for x in outputs:
+            if get_value(x) is not None and fills_storage(x):
+                set_value(x, None)
             # Like a real backend, do not count as an in-place change for autograd.
             x.data.copy_(self._arena.view(offset, x.numel(), dtype).view(x.shape))
             offset += x.numel() * dtype.itemsize

@@ -19,7 +19,8 @@ class RankContext:
         unfetched: The posted calls whose outputs have not been fetched, oldest first, by the function that does so.
         backward_streams: The streams of the futures created in this backward pass, which DDP waits for at its end.
         before_message: Called before a message of a pipeline schedule is recorded.
-        groups: The members of every process group created so far.
+        all_groups: The members of every process group created so far.
+        groups: The same for the groups that include this rank.
         drains: For each of those groups, the function that waits for its collectives.
         notes: Remarks on the script's calls, each once and in order.
     """
@@ -32,6 +33,7 @@ class RankContext:
     unfetched: dict[Callable[..., bool], Call] = field(default_factory=dict)
     backward_streams: list[Lane] = field(default_factory=list)
     before_message: Callable[[], None] = lambda: None
+    all_groups: list[tuple[int, ...]] = field(default_factory=list)
     groups: list[tuple[int, ...]] = field(default_factory=list)
     drains: list[Callable[[], None]] = field(default_factory=list)
     notes: dict[str, None] = field(default_factory=dict)

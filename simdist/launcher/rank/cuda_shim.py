@@ -51,7 +51,7 @@ def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
     """Patch torch in this process. If the script turns out to use CUDA, a remark is appended to ``notes``."""
     device, sharded = CudaDevice(context), ShardedRandomState()
     device.on_first_use += [lambda: notes.append(_NOTE), lambda: emulate_cuda_meshes(sharded), _replace_device_classes]
-    device.on_first_use.append(lambda: _unfuse_flex_attention(notes))
+    device.on_first_use += [lambda: _unfuse_flex_attention(notes), _rename_checkpointed_attention]
     replace_cuda_module(context, device, sharded)
     redirect_tensors(device)
     _redirect_distributed(device, context.spec.cuda_available)
@@ -104,6 +104,21 @@ def _unfuse_flex_attention(notes: list[str]) -> None:
     rewrite_arguments(flex_attention, "_apply_kernel_options", hide_device)
     vars(flex_attention).update(flex_attention_hop=attend, _validate_device=lambda query, key, value: None)
     vars(flex_attention).update(_FLEX_ATTENTION_DISABLE_COMPILE_DEBUG=True, setup_compilation_env=nullcontext)
+
+
+def _rename_checkpointed_attention() -> None:
+    """Show the policies of selective checkpointing CUDA's attention operator, which is the one that they list."""
+    from torch.utils import checkpoint
+
+    aten = torch.ops.aten
+    names = {aten._scaled_dot_product_flash_attention_for_cpu.default: aten._scaled_dot_product_flash_attention.default}
+
+    def wrap_policy(arguments: dict[str, Any]) -> None:
+        if policy := arguments.get("policy_fn"):
+            arguments["policy_fn"] = lambda ctx, op, /, *args, **kwargs: policy(ctx, names.get(op, op), *args, **kwargs)
+
+    for mode in (checkpoint._CachingTorchDispatchMode, checkpoint._CachedTorchDispatchMode):
+        rewrite_arguments(mode, "__init__", wrap_policy)
 
 
 def _allow_cpu_attention(arguments: dict[str, Any]) -> None:

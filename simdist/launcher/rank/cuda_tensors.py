@@ -16,6 +16,7 @@ from torch.utils import _device
 
 from simdist.launcher.rank.cuda_device import CudaDevice, is_cuda, is_host
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, is_script_call, make_class_proxy, rewrite_arguments
+from simdist.launcher.shapes.memory import is_on_host, mark_host
 
 #: Functions that take ``device=``, besides those that ``torch.set_default_device`` affects.
 _OTHER_FACTORIES = (
@@ -24,8 +25,6 @@ _OTHER_FACTORIES = (
 )
 _FACTORY_METHODS = ("new", "new_empty", "new_empty_strided", "new_full", "new_ones", "new_tensor", "new_zeros")
 _TYPE_NAMES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", "Long", "Short")
-#: The attribute of a storage that would be in host memory on a machine with GPUs.
-_ON_HOST = "_simdist_on_host"
 
 
 def redirect_tensors(device: CudaDevice) -> None:
@@ -63,7 +62,7 @@ def _redirect_factories(device: CudaDevice) -> None:
             if "device" in kwargs:
                 kwargs["device"] = device.translate(kwargs["device"])
             if kwargs.get("pin_memory"):
-                return _mark_host(original(*args, **{**kwargs, "pin_memory": False}))
+                return mark_host(original(*args, **{**kwargs, "pin_memory": False}))
             return original(*args, **kwargs)
 
         return create
@@ -89,17 +88,17 @@ def _redirect_moves(device: CudaDevice) -> None:
     move = Tensor.to
 
     def download(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        if not _is_on_host(x):
+        if not is_on_host(x):
             kwargs["copy"] = True
             if not kwargs.get("non_blocking"):
                 device.wait_for_stream()
-        return _mark_host(move(x, *args, **kwargs))
+        return mark_host(move(x, *args, **kwargs))
 
     @functools.wraps(move)
     def to(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         target = args[0] if args else kwargs.get("device")
         if is_cuda(target):
-            if _is_on_host(x) and len(args) < 3:
+            if is_on_host(x) and len(args) < 3:
                 kwargs["copy"] = True
             kwargs.pop("device", None)
             return move(x, device.translate(target), *args[1:], **kwargs)
@@ -115,21 +114,7 @@ def _redirect_moves(device: CudaDevice) -> None:
         return (download if device.used and is_script_call() else move)(x, "cpu", **kwargs)
 
     def pin_memory(x: Tensor, device: Any = None) -> Tensor:
-        return _mark_host(x.clone())
+        return mark_host(x.clone())
 
     for method in (to, cuda, cpu, pin_memory):
         setattr(Tensor, method.__name__, method)
-
-
-def _has_own_storage(x: Tensor) -> bool:
-    return type(x) in (Tensor, torch.nn.Parameter) and torch._C._has_storage(x)
-
-
-def _mark_host(x: Tensor) -> Tensor:
-    if _has_own_storage(x):
-        setattr(x.untyped_storage(), _ON_HOST, True)
-    return x
-
-
-def _is_on_host(x: Tensor) -> bool:
-    return _has_own_storage(x) and hasattr(x.untyped_storage(), _ON_HOST)

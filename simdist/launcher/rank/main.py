@@ -23,7 +23,7 @@ import torch
 from simdist.launcher import metrics
 from simdist.launcher.arena import Arena
 from simdist.launcher.lobby import JoinRequest, send_request
-from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec
+from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec, ShapeReport
 from simdist.launcher.rank.children import watch_children
 from simdist.launcher.rank.compute_meters import FlopMeter, ThreadTimeMeter
 from simdist.launcher.rank.connection import HubConnection
@@ -32,6 +32,7 @@ from simdist.launcher.rank.cuda_shim import explain_gpu_failure, install_cuda_sh
 from simdist.launcher.rank.interpreter import run_exit_handlers, run_script
 from simdist.launcher.rank.loss_pattern import LossReader
 from simdist.launcher.rank.recorder import Recorder
+from simdist.launcher.rank.shape_hooks import install_shape_hooks
 from simdist.launcher.rank.steps import StepTracker
 from simdist.launcher.rank.torch_hooks import install_hooks
 from simdist.machine.allocator import raise_allocator_thresholds
@@ -77,6 +78,7 @@ class RankProcess:
         self._pid: int | None = os.getpid()
         self._notes: list[str] = []
         self.commands: list[str] = []
+        self._report_shapes: Callable[[], ShapeReport | None] = lambda: None
 
     @property
     def is_rank(self) -> bool:
@@ -103,6 +105,8 @@ class RankProcess:
                 exit_now(status)
 
         os._exit = finish_and_exit
+        if context.spec.shapes_only:
+            self._report_shapes = install_shape_hooks(context)
         context.meter.start(lambda: context.recorder.block_host(context.recorder.mark()))
 
     def join(self, rank: int, workers: int, timeout: float) -> None:
@@ -141,9 +145,8 @@ class RankProcess:
         if error is None or steps.has_updated:
             steps.end_step()
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-        context.hub.send(
-            Exit(error, (*self._notes, *context.notes, *context.meter.list_notes(), *steps.list_notes()), peak)
-        )
+        notes = (*self._notes, *context.notes, *context.meter.list_notes(), *steps.list_notes())
+        context.hub.send(Exit(error, notes, peak, self._report_shapes()))
         # Finalizers must fail rather than wait for the hub, which takes the end of the connection for the process's.
         os.dup(self._connection.fileno())
         self.disconnect()

@@ -19,7 +19,7 @@ from torch.library import Library
 
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
-from simdist.workloads.flops.operation import make_operation
+from simdist.workloads.flops.operation import Formula, make_operation
 
 _KEY = "BackendSelect"
 _LATER_KEYS = torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.BackendSelect)
@@ -63,8 +63,9 @@ class OperatorCounter:
         register_kernels()
         self._on_read, _state.counter = on_read, self
 
+    @staticmethod
     @contextmanager
-    def pause(self) -> Iterator[None]:
+    def pause() -> Iterator[None]:
         """Leave out the calling thread's operators within the block."""
         previous, _state.counter = _state.counter, None
         try:
@@ -85,19 +86,39 @@ class OperatorCounter:
         _state.counter = None  # the formula covers whatever the kernel calls
         try:
             out = _run_kernel(op, keys, args, kwargs)
-            # Autograd turns a script's item() into _READ, so one that arrives is a CPU kernel's, or has no autograd.
-            if op is _READ or (op is _ITEM and torch.is_inference_mode_enabled()):
-                self._on_read()
-            try:
-                flops = formula(make_operation(op, args, kwargs, out))
-            except Exception:  # the formula does not support these arguments, such as nested tensors
-                flops = 0.0
-                self.unknown.add(op.name())
+            flops = self._apply(formula, op, args, kwargs, out)
         finally:
             _state.counter = self
-        if flops and not (x := next(tensors_in(args))).is_meta:
-            self.flops["linalg" in op.name(), x.dtype] += flops
+        if flops and not next(tensors_in(args)).is_meta:
+            self._add(op, args, flops)
         return out
+
+    def _apply(self, formula: Formula, op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
+        # Autograd turns a script's item() into _READ, so one that arrives is a CPU kernel's, or has no autograd.
+        if op is _READ or (op is _ITEM and torch.is_inference_mode_enabled()):
+            self._on_read()
+        try:
+            return formula(make_operation(op, args, kwargs, out))
+        except Exception:  # the formula does not support these arguments, such as nested tensors
+            self.unknown.add(op.name())
+            return 0.0
+
+    def _add(self, op: Any, args: Any, flops: float) -> None:
+        self.flops["linalg" in op.name(), next(tensors_in(args)).dtype] += flops
+
+
+def count_skipped(op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
+    """Count an operator of the calling thread whose kernel did not run, and return its FLOPs."""
+    counter, formula = _state.counter, _get_formula(op)
+    if counter is None or (formula is zero_flops and op is not _READ):
+        return 0.0
+    if formula is None:
+        counter.unknown.add(op._schema.name)
+        return 0.0
+    with counter.pause():
+        if flops := counter._apply(formula, op, args, kwargs, out):
+            counter._add(op, args, flops)
+    return flops
 
 
 @cache

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from simdist.communication.descriptors import StepOps
-from simdist.launcher.protocol import StepRecord
+from simdist.launcher.protocol import StepLimitReached, StepRecord
 from simdist.launcher.rank.context import RankContext
 from simdist.program.state_serialization import iter_tensors
 
@@ -43,7 +43,7 @@ class StepTracker:
         self._context = context
         self._metrics: dict[str, list[float]] = defaultdict(list)
         self._structures: dict[StepOps, int] = {}
-        self.has_updated = self._explicit = self._uses_modules = False
+        self.has_updated = self._explicit = self._uses_modules = self._stopped = False
         self.steps = self._updates = self._skipped = self._backwards = 0
         #: For each optimizer that has updated in the latest step, the number of backward passes up to then.
         self._optimizers: dict[int, int] = {}
@@ -85,12 +85,14 @@ class StepTracker:
         if os.getpid() != self._owner[0]:
             return
         for name, value in metrics.items():
-            self._metrics[name].append(_read_number(value))
+            number = _read_number(value)
+            if name == "lr" or not self._context.spec.shapes_only:  # any other may come from a placeholder
+                self._metrics[name].append(number)
         if end_step:
             # Before the first such call, the update may have ended this step already.
             ended = self.steps > 0 and not (self._explicit or self._uses_modules or self._has_run_backward)
             self._explicit, self.has_updated = True, not ended
-            self.end_step()
+            self._advance()
 
     def end_step(self) -> None:
         """Send what has been recorded since the last step ended. Without an update, it continues that step."""
@@ -115,6 +117,11 @@ class StepTracker:
     def list_notes(self) -> list[str]:
         """Return the reasons for which the recorded steps may not be the script's."""
         notes, counts = [], self._backwards_per_step - {0}
+        if self._stopped:
+            notes.append(
+                f"--max-steps ended the script after {self.steps} steps, so rarer communication, such as an outer "
+                "synchronization, is not included"
+            )
         if self._skipped:
             notes.append(f"GradScaler skipped {self._skipped} updates, which count as steps")
         if len(counts) > 1 and not self._explicit:
@@ -140,13 +147,26 @@ class StepTracker:
         # Activation checkpointing also runs modules in the backward pass.
         trains = torch.is_grad_enabled() and self._context.meter.purpose == "forward"
         if trains and self._forward_hook is not None and self._is_owner:
+            self._exit_if_stopped()
             self._forward_hook.remove()
             self._forward_hook, self._uses_modules = None, True
             self._end_if_updated()
 
     def _end_if_updated(self) -> None:
         if self.has_updated and not self._explicit and self._running is None:
-            self.end_step()
+            self._advance()
+
+    def _advance(self) -> None:
+        """End the step, and the script if that was its last."""
+        self.end_step()
+        if self.steps == self._context.spec.max_steps and not self._stopped:
+            self._stopped = True
+            self._watch_forward()
+            raise StepLimitReached
+
+    def _exit_if_stopped(self) -> None:
+        if self._stopped:  # the script has caught the exit, and trains on
+            os._exit(0)
 
     def _wrap_update(self, step: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(step)
@@ -206,6 +226,7 @@ class StepTracker:
             self._running, (meter.purpose, meter.method) = None, outer
 
     def _after_update(self, optimizer: Optimizer) -> None:
+        self._exit_if_stopped()
         self._updates += 1
         if "lr" not in self._metrics and (lr := optimizer.param_groups[0].get("lr")) is not None:
             self.log({"lr": lr})
@@ -214,7 +235,7 @@ class StepTracker:
         previous = self._optimizers.get(id(optimizer))
         if self._uses_modules and self.has_updated and previous is not None and previous < self._backwards:
             # A whole pass went by without a module, as with TorchScript. It stays in the step before.
-            self.end_step()
+            self._advance()
         if self._uses_modules:
             continues = self.has_updated
         else:
@@ -226,7 +247,7 @@ class StepTracker:
         if self._uses_modules:
             self._watch_forward()
         else:
-            self.end_step()
+            self._advance()
 
 
 def _is_closure(value: object) -> bool:

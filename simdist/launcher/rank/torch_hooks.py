@@ -51,6 +51,7 @@ def _replace_groups(context: RankContext) -> None:
         tag = options.get("pg_tag")
         if tag and (existing := c10d._find_pg_by_ranks_and_tag(tag, list(ranks))):
             return existing, c10d._world.pg_map[existing][1]
+        context.all_groups.append(tuple(ranks or range(workers)))
         if ranks and context.rank not in ranks:
             return c10d.GroupMember.NON_GROUP_MEMBER, None
         own_store = PrefixStore(f"{name}/", store)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp, ReceiveOp, SendOp
 from simdist.launcher.collectives import describe_call
-from simdist.launcher.protocol import Call, Reply
+from simdist.launcher.protocol import Call, Reply, StepLimitReached
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.futures import create_callback_stream
 from simdist.launcher.rank.recorder import Entry, Lane
@@ -22,6 +22,7 @@ class Transfer:
 
     Attributes:
         entry: The recorded operations that a wait depends on, or None if nothing is sent.
+        stages: The recorded collectives, of which some codecs need two.
         tag: The tag of the recorded non-blocking collective, if it is one.
         decode: The codec work that follows the transfer.
         source: For a receive that has been fetched, the sender's group rank.
@@ -31,6 +32,7 @@ class Transfer:
     def __init__(self, context: RankContext, call: Call, outputs: Sequence[Tensor]) -> None:
         self._context, self.call, self._outputs = context, call, outputs
         self.entry: Entry | None = None
+        self.stages: list[Entry] = []
         self.tag: int | None = None
         self.decode: tuple[ComputeOp, ...] = ()
         self.source = -1
@@ -52,6 +54,9 @@ class Transfer:
         with context.meter.pause():
             if (reply := context.hub.fetch(call, self._outputs, timeout)) is Reply.TIMEOUT:
                 return False
+            if reply is Reply.STOP:
+                self._cancel()
+                raise StepLimitReached
             if isinstance(reply, int):
                 self.source = reply
             elif self.on_unequal_parts is not None:
@@ -61,6 +66,13 @@ class Transfer:
         if self.entry is not None and call.peer is None and isinstance(op := self.entry.ops[0], ReceiveOp):
             self.entry.ops = (ReceiveOp(call.members[self.source], op.tag),)
         return True
+
+    def _cancel(self) -> None:
+        """Remove from the recording a call that belongs to the step after the last."""
+        del self._context.unfetched[self.fetch]
+        for entry in filter(None, (*self.stages, self.entry)):
+            entry.ops, entry.action, entry.pending = (), "run", False
+        self.entry = None
 
     def record_end(self, stream: Lane) -> None:
         """Make :attr:`entry` the end of a non-blocking collective instead of its start, by a wait on ``stream``."""

@@ -226,6 +226,8 @@ class Run:
     @cached_property
     def steady_steps(self) -> SteadySteps:
         """The steps that give a launched script's step time."""
+        if self.imported:
+            return SteadySteps(1, len(self.steps["step"]))
         table, path = self.ledger([*TRAFFIC_COLUMNS]), self.path / "ledger.parquet"
         numbers = {name: read_numeric_column(path, table, name, whole=True) for name in ("step", "payload_bytes")}
         columns = table.to_pydict() | {name: column.astype(int).tolist() for name, column in numbers.items()}

@@ -77,6 +77,13 @@ class StoredRepetition(FileSchema):
     sampled: bool
 
 
+class StoredMemory(FileSchema):
+    """Schema of ``peak_memory`` in the ``summary.json`` of a launch with ``--shapes-only``."""
+
+    in_use_bytes: Count
+    reserved_bytes: Count
+
+
 class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
@@ -94,6 +101,7 @@ class Summary(FileSchema):
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None
     step_seconds: Amount | None = None
+    peak_memory: StoredMemory | None = None
     imported_losses: ImportedLosses | None = None
     repetition: StoredRepetition | None = None
     estimated_from_steps: Count | None = None

@@ -5,19 +5,23 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, ProgramError, RunError
 from simdist.launcher.host_process import run_on_local_host
-from simdist.launcher.protocol import HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
+from simdist.launcher.protocol import START_FILE, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
 from simdist.launcher.torch_versions import check_torch_version
+from simdist.machine.tempdirs import locked_tempdir
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.runs.folder import create_run_folder
 from simdist.runs.launch.folder import LaunchFolder
+from simdist.runs.launch.imported_losses import extend_launch, read_losses
 from simdist.runs.launch.record import LaunchRecord
+from simdist.runs.launch.shapes import review_shapes, summarize_memory
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
@@ -46,7 +50,7 @@ def launch_script(
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     check_torch_version()
-    spec = build_spec(settings)
+    spec, losses = build_spec(settings), read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
@@ -79,14 +83,25 @@ def launch_script(
             outcome = outcome._replace(error=str(error))
         if status != "done":
             results.record.finish(complete=False)
-        notes = [*outcome.notes, *(_review(results, outcome) if status == "done" else ())]
+        notes = [
+            *outcome.notes,
+            *review_shapes(outcome.shapes),
+            *(_review(results, outcome) if status == "done" else ()),
+        ]
+        entries: dict[str, Any] = {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes}
+        if outcome.shapes and status == "done":
+            entries["peak_memory"] = summarize_memory(outcome.shapes, settings.compute)
         try:
-            summary = results.save({"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes})
+            summary = results.save(entries)
         except RunError as error:  # must not hide the script's own failure
             raise RunError("\n".join(filter(None, [outcome.error, str(error)]))) from error
+        if losses and status == "done":
+            summary = extend_launch(folder, settings, results.record.log, summary, losses)
     for note in summary["notes"]:
         log(note)
     kept = f"{len(recorder.steps)} steps are saved in {folder}"
+    if spec.shapes_only and spec.max_steps is None and not recorder.steps:
+        kept += "; with --shapes-only the script has to end first, which --max-steps N brings forward"
     if status == "interrupted":
         raise KeyboardInterrupt(f"interrupted; {kept}")
     if status == "failed":
@@ -99,7 +114,7 @@ def build_spec(settings: LaunchSettings) -> ScriptSpec:
     compute, script = build_compute(settings), settings.launch
     rate = compute.rates.get(("training", ""), compute.flops_per_second)
     return ScriptSpec(
-        **script.model_dump(exclude={"compute", "spawn"}),
+        **script.model_dump(exclude={"compute", "spawn", "tokens_per_step"}),
         spawn=_mentions_spawning(script) if script.spawn is None else script.spawn,
         workers=settings.workers,
         seed=settings.seed,
@@ -133,7 +148,7 @@ def _start_ranks(
     if engine.name != "ray":
         if ray_address is not None:
             raise InputError(f"--ray-address: got an address with engine {engine.name!r}; expected --engine ray")
-        return closing(run_on_local_host(spec, stdout))
+        return _run_on_shapes(spec, stdout) if spec.shapes_only else closing(run_on_local_host(spec, stdout))
     if ray_address is None:
         preload_workers()
     else:
@@ -141,6 +156,14 @@ def _start_ranks(
     from simdist.ray.script_hosts import run_on_ray_hosts  # Imported lazily: it loads torch.
 
     return run_on_ray_hosts(spec, engine, ray_address, stdout)
+
+
+@contextmanager
+def _run_on_shapes(spec: ScriptSpec, stdout: int | None) -> Iterator[Iterator[HostMessage]]:
+    with locked_tempdir() as scratch:
+        (scratch / START_FILE).touch()
+        with closing(run_on_local_host(replace(spec, scratch=str(scratch)), stdout)) as messages:
+            yield messages
 
 
 def _hash_script(spec: ScriptSpec) -> str | None:
@@ -172,7 +195,7 @@ def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
             f"ranks ran between {min(record.step_counts)} and {max(record.step_counts)} steps, so only the total time "
             "is meaningful; call simdist.log(end_step=True) once per step on every rank"
         )
-    if all(row["train_loss"] is None for row in rows):
+    if not settings.launch.shapes_only and all(row["train_loss"] is None for row in rows):
         pattern = settings.launch.loss_pattern
         notes.append(
             "no loss was recorded; call simdist.log(loss=...) in the script, or pass --loss-pattern"

@@ -51,7 +51,7 @@ class LaunchRecord:
 
     def add(self, record: StepRecord) -> None:
         """Take in one rank's step, and simulate all steps that are now complete."""
-        rank, key = record.rank, (record.rank, record.structure)
+        rank, key = record.rank, (record.rank if record.owner is None else record.owner, record.structure)
         if record.waves is not None:
             self._structures[key] = self._intern(record.waves)
         waves, metrics = self._structures[key], record.metrics

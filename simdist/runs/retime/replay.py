@@ -28,6 +28,7 @@ from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.launch.headline import summarize_steps
+from simdist.runs.launch.shapes import assess_memory
 from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
@@ -82,7 +83,10 @@ class RecordedRun(ABC):
 
     def summarize(self, priced: ReplayResult) -> dict[str, Any]:
         """Return the contents of ``summary.json`` for a replay of the run under other timing settings."""
-        return {**self.summary, **priced.summarize()}
+        summary = {**self.summary, **priced.summarize()}
+        if memory := summary.get("peak_memory"):
+            summary["peak_memory"] = assess_memory(memory, priced.conditions.compute)
+        return summary
 
 
 def load_recorded_run(folder: Path, conditions: Conditions, overridden: Collection[str] = ()) -> RecordedRun:

@@ -51,6 +51,8 @@ BOTTLENECK_FACTOR = 1.05
 SEARCH_TOLERANCE = 1.01
 #: A launched script is left out if a search, which simulates it about 80 times, needs more steps and more waves.
 MAX_SCRIPT_STEPS, MAX_SCRIPT_WAVES = 10, 10_000
+#: The same for a launch with ``--shapes-only``, whose few steps may have very many ranks.
+MAX_SHAPES_ONLY_WAVES = 30_000
 
 
 def tabulate_method_utilization(comparison: Comparison, changes: Mapping[str, Any] | None = None) -> UtilizationTable:
@@ -137,6 +139,11 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
     return _analyze_run(scenario, useful, seconds)
 
 
+def _check_launch_size(run: Run, times: EventStepTimes) -> None:
+    if "peak_memory" in run.summary and times.count_simulated_waves() > MAX_SHAPES_ONLY_WAVES:
+        raise InputError("a search over bandwidths would take minutes for so many ranks; use `simdist retime`")
+
+
 def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpointed: bool) -> UtilizationCurve:
     # On links whose rates vary over time, early steps do not represent later ones.
     exact = scenario.network.network(scenario.workers).varies
@@ -147,6 +154,7 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
             f"the script's steps do not repeat soon enough, so a search would simulate {times.simulated_steps} steps "
             "at each bandwidth; use `simdist retime`, or launch a shorter run"
         )
+    _check_launch_size(run, times)
     useful = times.useful_seconds(build_compute(scenario), checkpointed)
     if run.launched and not useful:
         raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
@@ -162,7 +170,8 @@ def _analyze_repeated_run(scenario: Conditions, run: Run) -> UtilizationCurve:
     steps, compute = read_repeated_steps(run.path, scenario, run.summary), build_compute(scenario)
     recorded = run.summary["steps"] - steps.repetition.added_steps
     if isinstance(steps.recording, EventLog):
-        useful = EventStepTimes(steps.recording, recorded, exact=True).useful_seconds(compute, checkpointed=False)
+        _check_launch_size(run, times := EventStepTimes(steps.recording, recorded, exact=True))
+        useful = times.useful_seconds(compute, checkpointed=False)
     else:
         useful = useful_seconds(steps.recording, compute) / recorded
     return replace(_analyze_run(scenario, useful, steps.estimate_step_seconds, costly=True), extrapolated_from=recorded)

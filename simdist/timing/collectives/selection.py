@@ -47,6 +47,11 @@ class AlgorithmSelector:
         self._slow_start_delays: dict[tuple[str, str, int, int], Floats] = {}
         self._tails: dict[tuple[str, str, int, int], tuple[Route | None, ...]] = {}
 
+    @property
+    def has_constant_links(self) -> bool:
+        """Whether :meth:`uncontended_seconds` holds at any time."""
+        return not self._network.varies
+
     def get_shapes(self, axis: str) -> tuple[GroupShape, ...]:
         """Return the size and physical layout of each process group of a mesh axis."""
         return self._shapes[axis]

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from simdist.compute_types import MatmulDtype
 from simdist.registry import Registry
 
+#: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
+SAFETY_MARGIN = 1.16
 #: Fallback dtype for matmuls if a device has no hardware support for a dtype.
 _FALLBACK_DTYPES: Mapping[MatmulDtype, MatmulDtype] = {
     "float8": "bfloat16",

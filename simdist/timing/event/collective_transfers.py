@@ -6,7 +6,7 @@ import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 
 from simdist.communication.algorithms.base import Plan
 from simdist.communication.descriptors import CollectiveOp
@@ -16,6 +16,9 @@ from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.event.types import Event, OpPosition, format_op_details
+
+#: From this many ranks on, a script's collective is timed in closed form unless it meets other traffic.
+MIN_DEFERRED_RANKS = 32
 
 
 class CollectiveLauncher:
@@ -31,17 +34,30 @@ class CollectiveLauncher:
         self._planner, self._carrier, self._on_wire = planner, carrier, on_wire
         #: End time of the latest collective, by (axis, first worker of the group, op).
         self._last_used: dict[tuple[str, int, str], float] = {}
+        self._time_alone = lru_cache(maxsize=4096)(planner.uncontended_seconds)
 
     def start(
-        self, fused: Sequence[CollectiveOp], group: Sequence[int], free: bool, on_end: Callable[[float, Plan], None]
+        self,
+        fused: Sequence[CollectiveOp],
+        group: Sequence[int],
+        free: bool,
+        on_end: Callable[[float, Plan], None],
+        defers: bool = False,
     ) -> None:
-        """Start collectives as one transfer, and call ``on_end`` with its start time and algorithm when it ends."""
+        """Start collectives as one transfer, and call ``on_end`` with its start time and algorithm when it ends.
+
+        Args:
+            defers: whether a large group may use :meth:`SimulatedTransport.defer_collective`.
+        """
         op, planner, start = fused[0], self._planner, self._carrier.now
         index, connection = planner.groups.index_of(op.axis, group[0]), (op.axis, group[0], op.op)
         key = op.axis, op.op, 0 if free else sum(part.payload_bytes for part in fused), op.root
-        segments = SegmentPipeline((), 1) if free else planner.build_pipeline(*key, index)
         was_idle = start - self._last_used.get(connection, -math.inf) > tcp_slow_start.IDLE_RESTART_SECONDS
         wait = float(planner.slow_start_delays(*key)[index]) if was_idle and not free else 0.0
+
+        def send(over: Callable[[], None]) -> None:
+            segments = SegmentPipeline((), 1) if free else planner.build_pipeline(*key, index)
+            self._carrier.send_collective(group, segments, over)
 
         def end() -> None:
             self._last_used[connection] = self._carrier.now
@@ -51,7 +67,11 @@ class CollectiveLauncher:
 
         for worker in group:
             self._on_wire(worker, 1)
-        self._carrier.call_after(wait, partial(self._carrier.send_collective, group, segments, end))
+        if defers and len(group) >= MIN_DEFERRED_RANKS and planner.has_constant_links:
+            seconds = partial(self._time_alone, tuple(group), *key[1:], planner.select_plans(*key)[index])
+            self._carrier.call_after(wait, partial(self._carrier.defer_collective, send, seconds, end))
+        else:
+            self._carrier.call_after(wait, partial(send, end))
 
 
 def mismatch_error(first: int, expected: CollectiveOp, worker: int, op: CollectiveOp, turn: int) -> ProgramError:
@@ -138,7 +158,7 @@ class DetachedCollectives:
             return
         if all(self._find_first(worker, transfer.queue) is transfer for worker in group):
             transfer.started = True
-            self._launcher.start(transfer.ops, group, False, partial(self._end, transfer))
+            self._launcher.start(transfer.ops, group, False, partial(self._end, transfer), defers=bool(transfer.queue))
 
     def _end(self, transfer: _Detached, start: float, plan: Plan) -> None:
         for item, op in enumerate(transfer.ops):

@@ -45,6 +45,8 @@ class SimulatedTransport:
         self._arrivals: dict[int, Callable[[], None]] = {}
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
+        #: Sends the collective that has the network to itself, and has no flows yet.
+        self._deferred: Callable[[], None] | None = None
 
     def call_at(self, time: float, action: Callable[[], None]) -> None:
         """Schedule ``action`` for ``time``; actions with equal times run in the order they were scheduled."""
@@ -75,7 +77,7 @@ class SimulatedTransport:
         """Run the due timers and then the due arrivals; their callbacks may make further events due."""
         while self._timers and self._timers[0][0] <= self.now:
             heapq.heappop(self._timers)[2]()
-        for flow in self._flows.advance(self.now):
+        for flow in () if self._deferred else self._flows.advance(self.now):
             self._arrivals.pop(flow)()
 
     def send_message(self, source: int, target: int, size: int, arrived: Callable[[], None]) -> None:
@@ -117,7 +119,48 @@ class SimulatedTransport:
         if segments.is_finished:
             over()
 
+    def defer_collective(
+        self, send: Callable[[Callable[[], None]], None], seconds: Callable[[], float], over: Callable[[], None]
+    ) -> None:
+        """Skip the flows of a collective for as long as it has the network to itself.
+
+        Args:
+            send: sends the collective, given what to call at its end. If other traffic begins, it runs backdated.
+            seconds: returns its duration on the idle network, after which ``over`` is called otherwise.
+        """
+        if self._arrivals or self._deferred:
+            send(over)
+            return
+
+        def send_backdated() -> None:
+            # By rounding, the flows may end just before the present, to which the workers have already advanced.
+            present, self.now = self.now, start
+            send(lambda: self.call_at(present, over) if self.now < present else over())
+
+        start, self._deferred = self.now, send_backdated
+
+        def end() -> None:
+            if self._deferred is send_backdated:
+                self._deferred = None
+                over()
+
+        self.call_at(self.now + seconds(), end)
+
+    def _catch_up(self, send: Callable[[], None]) -> None:
+        """Simulate the deferred collective up to the present. The flow simulator has not advanced since it began."""
+        now, timers = self.now, self._timers
+        self._timers, self._deferred = [], None
+        send()
+        while (due := self.next_time()) is not None and due < now:
+            self.now = due
+            self.run_due_events()
+        for timer in self._timers:
+            heapq.heappush(timers, timer)
+        self.now, self._timers = now, timers
+
     def _start(self, route: Route, size: int, arrived: Callable[[], None]) -> None:
+        if self._deferred:
+            self._catch_up(self._deferred)
         self._count += 1
         self._arrivals[self._count] = arrived
         self._flows.start(self._count, route, size, self.now)

@@ -1,0 +1,128 @@
+"""Saving and loading with ``--shapes-only``: placeholders are not saved as weights, and loading allocates nothing."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import io
+import os
+import pickle
+import zipfile
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from simdist.launcher.rank.context import RankContext
+from simdist.launcher.shapes.file_guard import FileGuard
+from simdist.launcher.shapes.placeholders import allocate_storage, get_storage_value, get_value, is_weight
+
+_DISTRIBUTED_NOTE = "torch.distributed.checkpoint saved and loaded nothing, and its own messages are not counted"
+
+
+class _ShapePickler(pickle.Pickler):
+    """Stores only the size of each placeholder."""
+
+    has_placeholders = False
+
+    def reducer_override(self, value: Any) -> Any:
+        storage = value._untyped_storage if isinstance(value, torch.TypedStorage) else value
+        if not isinstance(storage, torch.UntypedStorage) or get_storage_value(storage) is None:
+            return NotImplemented
+        self.has_placeholders = True
+        return _restore_storage, (storage.nbytes(), getattr(value, "dtype", torch.uint8))
+
+
+def _restore_storage(size: int, dtype: torch.dtype) -> Any:
+    typed: Any = torch.TypedStorage
+    return typed(wrap_storage=allocate_storage(size), dtype=dtype, _internal=True)
+
+
+def replace_checkpoints(context: RankContext, guard: FileGuard) -> None:
+    """Patch ``torch.save``, ``torch.load``, distributed checkpoints and safetensors."""
+    _replace_serialization(context, guard)
+    _skip_distributed_checkpoints(context)
+    with suppress(ImportError):
+        _replace_safetensors(importlib.import_module("safetensors.torch"), guard)
+    # The threads in which transformers converts weights would not see the dispatch mode.
+    os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
+
+
+def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
+    save, load = torch.save, torch.load
+    # Only what this launch has written is unpickled without torch's checks. To anyone else, it is not a checkpoint.
+    header = f"no weights: written under simdist launch --shapes-only, {context.spec.scratch}\n".encode()
+
+    @functools.wraps(save)
+    def save_shapes(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+        pickler, is_path = _ShapePickler(data := io.BytesIO()), isinstance(f, str | os.PathLike)
+        if not isinstance(obj, torch.TypedStorage | torch.UntypedStorage):  # pickle itself saves those this way
+            pickler.dump(obj)
+        elif get_storage_value(obj.untyped()) is not None:
+            context.notes.setdefault("the script pickled placeholders, so whatever it made of them holds no weights")
+        if not pickler.has_placeholders:
+            if is_path:
+                with open(f, "wb") as file:  # torch's own writer would bypass the guard
+                    return save(obj, file, *args, **kwargs)
+            return save(obj, f, *args, **kwargs)
+        if is_path or isinstance(getattr(f, "name", None), str):
+            if not is_path:
+                guard.withdraw(f := f.name)
+            Path(guard.divert(f)).write_bytes(header + data.getvalue())
+        else:
+            context.notes.setdefault("the script saved placeholders to a buffer; a file made from it cannot be loaded")
+            f.write(header + data.getvalue())
+        return None
+
+    @functools.wraps(load)
+    def load_lazily(f: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(f, str | os.PathLike):
+            if zipfile.is_zipfile(f := guard.find_shadow(f) or f):
+                return load(f, *args, **{**kwargs, "mmap": True})
+            with open(f, "rb") as file:
+                if file.read(len(header)) == header:
+                    return pickle.load(file)
+        else:
+            start = f.tell()
+            if f.read(len(header)) == header:
+                return pickle.load(f)
+            f.seek(start)
+        return load(f, *args, **kwargs)
+
+    for module in (torch, torch.serialization):
+        vars(module).update(save=save_shapes, load=load_lazily)
+
+
+def _skip_distributed_checkpoints(context: RankContext) -> None:
+    """Make them do nothing, because their plans need every rank's shards."""
+    from torch.distributed import checkpoint
+
+    def skip(*args: Any, **kwargs: Any) -> Any:
+        context.notes.setdefault(_DISTRIBUTED_NOTE)
+        return checkpoint.metadata.Metadata({})
+
+    def skip_in_background(*args: Any, **kwargs: Any) -> Future[Any]:
+        future = Future[Any]()
+        future.set_result(skip())
+        return future
+
+    replacements: dict[str, Any] = dict.fromkeys(("save", "save_state_dict", "load", "load_state_dict"), skip)
+    replacements["async_save"] = skip_in_background
+    for module in (checkpoint, checkpoint.state_dict_saver, checkpoint.state_dict_loader):
+        vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
+
+
+def _replace_safetensors(module: Any, guard: FileGuard) -> None:
+    save = module.save_file
+
+    @functools.wraps(save)
+    def save_data(tensors: dict[str, torch.Tensor], filename: Any, *args: Any, **kwargs: Any) -> None:
+        if any(is_weight(x) or get_value(x) is not None for x in tensors.values()):
+            Path(guard.divert(filename)).touch()  # so that the script can rename or delete it
+        else:
+            is_protected = guard.is_protected(os.path.realpath(filename))
+            save(tensors, guard.divert(filename) if is_protected else filename, *args, **kwargs)
+
+    module.save_file = save_data

@@ -1,0 +1,121 @@
+"""The replacements in torch with which a rank runs on placeholders; see :mod:`simdist.launcher.shapes`."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.utils._python_dispatch import _disable_current_modes
+from torch.utils.data import dataloader
+
+from simdist.launcher.protocol import ShapeReport
+from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, rewrite_arguments
+from simdist.launcher.rank.shape_checkpoints import replace_checkpoints
+from simdist.launcher.shapes.dispatch import ShapeMode
+from simdist.launcher.shapes.file_guard import FileGuard
+from simdist.launcher.shapes.memory import watch_resizing
+from simdist.launcher.shapes.placeholders import get_value, is_large, is_weight
+from simdist.workloads.fused_kernel_memory import FusedKernels
+
+
+def install_shape_hooks(context: RankContext) -> Callable[[], ShapeReport]:
+    """Run the calling thread on placeholders from now on, and return the function that reports on it."""
+    mode, guard = ShapeMode(context), FileGuard(context.spec.scratch)
+    replace_checkpoints(context, guard)
+    guard.install()
+    watch_resizing()
+    _watch_reads(mode)
+    _keep_loaders_real()
+    _fuse_kernels()
+    _replace_fake_mode()
+    rewrite_arguments(torch.nn.init, "_no_grad_trunc_normal_", _drop_bounds)
+    mode.__enter__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+    return lambda: ShapeReport(mode.memory.peak, (*mode.reads,), (*guard.spared,), (*context.all_groups,))
+
+
+def _is_placeholder(x: Tensor) -> bool:
+    return type(x) in (Tensor, torch.nn.Parameter) and torch._C._has_storage(x) and get_value(x) is not None
+
+
+def _watch_reads(mode: ShapeMode) -> None:
+    """Replace the methods that read a tensor's memory without an operator."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def read(x: Tensor, *args: Any, **kwargs: Any) -> Any:
+            if not _is_placeholder(x):
+                return original(x, *args, **kwargs)
+            value = mode.read(x)
+            with torch._C._DisableTorchDispatch():
+                filled = torch.full((), value, dtype=x.dtype, device="cpu").expand(x.shape)
+                return original(filled if is_large(x) else filled.contiguous(), *args, **kwargs)
+
+        return read
+
+    for name in ("tolist", "numpy"):
+        setattr(Tensor, name, wrap(getattr(Tensor, name)))
+
+
+def _drop_bounds(arguments: dict[str, Any]) -> None:
+    """Keep ``trunc_normal_`` from drawing again for ever because a placeholder's value is out of bounds."""
+    x = arguments["tensor"]
+    if is_weight(x) or is_large(x) or _is_placeholder(getattr(x, "_local_tensor", x)):
+        arguments.update(a=-math.inf, b=math.inf)
+
+
+def _keep_loaders_real() -> None:
+    """Run samplers, datasets and collation on data at any size, also in the workers that a loader forks."""
+    for owner, name in ((dataloader.DataLoader, "__iter__"), (dataloader._BaseDataLoaderIter, "__next__")):
+        setattr(owner, name, _disable_current_modes()(getattr(owner, name)))
+
+
+def _fuse_kernels() -> None:
+    """Save what a GPU's kernels save. The CPU stores attention scores for dropout, and float32 copies in RMSNorm."""
+    attend, normalize = F.scaled_dot_product_attention, torch.rms_norm
+
+    def attend_fused(*args: Any, **kwargs: Any) -> Tensor:
+        kwargs.pop("dropout_p", None)
+        return attend(*(0.0 if index == 4 else x for index, x in enumerate(args)), **kwargs)  # type: ignore[arg-type]
+
+    def normalize_fused(input: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if not _is_placeholder(input):  # the stand-in would hide a DTensor's communication
+            return normalize(input, *args, **kwargs)
+        return FusedKernels().__torch_function__(normalize, (), (input, *args), kwargs)
+
+    vars(F)["scaled_dot_product_attention"] = BuiltinProxy(attend, attend_fused)
+    vars(torch)["rms_norm"] = BuiltinProxy(normalize, normalize_fused)
+
+
+def _replace_fake_mode() -> None:
+    """Give a script that asks for fake tensors placeholders instead, whose FLOPs and memory are counted."""
+    replacements: dict[str, Callable[..., Any]] = {
+        "__enter__": lambda mode: mode,
+        "__exit__": lambda mode, *error: None,
+        "from_tensor": lambda mode, tensor, **options: tensor,
+    }
+
+    def replace(name: str) -> None:
+        original = getattr(FakeTensorMode, name)
+
+        def call(mode: Any, *args: Any, **kwargs: Any) -> Any:
+            return (replacements[name] if hasattr(mode, "_simdist_idle") else original)(mode, *args, **kwargs)
+
+        setattr(FakeTensorMode, name, call)
+
+    kind: Any = FakeTensorMode
+    construct = kind.__init__
+
+    def construct_idle(mode: Any, **options: Any) -> None:
+        construct(mode, **options)
+        mode._simdist_idle = True
+
+    kind.__init__ = choose_by_caller(construct_idle, construct)
+    for name in replacements:
+        replace(name)

@@ -1,0 +1,244 @@
+"""The dispatch mode that replaces the kernels of large or weight-dependent operators by their output shapes."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import Any, Literal, NoReturn
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from simdist.launcher.rank.call_sites import find_call_site
+from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.operator_counter import OperatorCounter, count_skipped
+from simdist.launcher.shapes import placeholders
+from simdist.launcher.shapes.memory import MemoryMeter, is_counted, is_on_host
+from simdist.launcher.shapes.placeholders import get_value, is_float, is_large, is_weight, set_value, to_meta
+from simdist.program.meta_shape_cache import MetaShapeCache
+from simdist.workloads.flops.zero_flop_ops import is_view
+
+_Kind = Literal["view", "composite", "wrapper", "read", "like", "overwrite", "compute"]
+_CPU, _META = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU), torch.device("meta")
+#: Namespaces whose kernels only call other operators and process groups.
+_WRAPPERS = ("c10d", "_c10d_functional", "_c10d_functional_autograd", "_dtensor", "fsdp")
+#: Operators that touch no data, although their schemas do not show it.
+_VIEWS = ("_unsafe_view", "unsafe_split", "unsafe_split_with_sizes", "set_", "is_same_size", "is_pinned", "is_set_to")
+#: The most elements of a tensor such as ``zeros_like(placeholder)`` that has data. Optimizer state is larger.
+_MAX_LIKE_ELEMENTS = 2**12
+#: A line that reads placeholders this often within one step is taken to be in an endless loop.
+_MAX_READS = 20_000
+
+
+class ShapeMode(TorchDispatchMode):
+    """Runs an operator only if its inputs have data and its results are small. Otherwise it returns placeholders.
+
+    Attributes:
+        reads: The script's lines that have read a placeholder's value, in order.
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        self._context, self._shapes = context, MetaShapeCache(below_autograd=True)
+        self.memory, self.reads = MemoryMeter(context.recorder), dict[str, None]()
+        self._trains, self._integer_read = False, ""
+        self._read_counts = Counter[tuple[int, str]]()
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # the compiler is disabled, and its guard would slow down every operator
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        # DTensor finds its output shapes with fake tensors.
+        if torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None:
+            return func(*args, **kwargs)
+        if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
+            return NotImplemented  # the subclass first reduces the call to its local tensors
+        kind, inputs = _classify(func), _list_tensors((*args, *kwargs.values()))
+        if kind in ("composite", "wrapper"):
+            with self:
+                return func.redispatch(_CPU, *args, **kwargs) if kind == "wrapper" else func.decompose(*args, **kwargs)
+        if any(x.layout is not torch.strided for x in inputs) or kwargs.get("layout") not in (None, torch.strided):
+            self._context.hub.fail(f"called {func.name()} with a sparse tensor", "dense tensors with --shapes-only")
+        for x in inputs:
+            if is_weight(x) and get_value(x) is None:
+                set_value(x, 1.0)
+        if kind == "view":
+            return func(*args, **kwargs)
+        if not self._trains and self._context.meter.purpose != "forward":
+            self._trains = True
+            self.memory.reset_peak()  # a script may build the whole model in host memory before it shards it
+        out, flops = self._run(func, kind, args, kwargs, inputs)
+        if flops or any(is_counted(x) or (is_weight(x) and not (x.is_meta or is_on_host(x))) for x in inputs):
+            self.memory.count(_list_tensors([out] if kind == "overwrite" else [inputs, out]))
+        return out
+
+    def read(self, x: Tensor) -> Any:
+        """Note that the script reads a placeholder, and return its value as a Python number."""
+        self.reads[line := find_call_site("forward").line] = None
+        self._read_counts[key := (self._context.recorder.steps, line)] += 1
+        if self._read_counts[key] > _MAX_READS:
+            self._context.hub.fail(
+                f"read a placeholder {_MAX_READS:,} times in one step", "loops that end whatever the weights are"
+            )
+        kind = float if is_float(x) else bool if x.dtype is torch.bool else int
+        if kind is int:
+            self._integer_read = line
+            if x.numel() > 1 and torch.is_grad_enabled() and _is_called_from("nn/modules/module.py"):
+                self._reject_shape("read sizes or indices that depend on the weights")
+        return kind(get_value(x) or 0)
+
+    def _run(
+        self, op: Any, kind: _Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]
+    ) -> tuple[Any, float]:
+        """Return an operator's result, and its FLOPs if its kernel was skipped."""
+        unknown = [x for x in inputs[kind == "overwrite" :] if get_value(x) is not None]
+        if kind == "read":
+            if not unknown:
+                return op(*args, **kwargs), 0.0
+            count_skipped(op, args, kwargs, None)
+            value = self.read(unknown[0])
+            return value if op._opname == "_local_scalar_dense" else True, 0.0
+        if op._opname == "_amp_foreach_non_finite_check_and_unscale_":  # its flag must stay 0
+            return None, 0.0
+        written = [kwargs.get(name) if index >= len(args) else args[index] for index, name in _list_written(op)]
+        targets = _list_tensors(written)
+        if kind == "overwrite" and not unknown and _can_hold_data(args[0]):
+            set_value(args[0], None)
+        if targets and not unknown and not any(get_value(x) is not None or is_large(x) for x in targets):
+            return op(*args, **kwargs), 0.0
+        with OperatorCounter.pause():
+            if targets and all(result.alias_info for result in op._schema.returns):
+                out = self._write(op, args, kwargs, written)
+            else:
+                out = self._create(op, kind, args, kwargs, inputs, bool(unknown))
+            for x in _list_tensors([out, targets]):
+                set_value(x, placeholders.derive_value(op, args, kwargs, unknown, x))
+        if out is NotImplemented:
+            return op(*args, **kwargs), 0.0
+        if self._integer_read and op._opname in ("mm", "addmm", "bmm") and not all(x.numel() for x in inputs):
+            self._reject_shape(f"used the integer that it read at {self._integer_read} as a size")
+        if inputs and inputs[0].is_meta and _is_called_from("distributed/tensor/_sharding_prop.py"):
+            return out, 0.0
+        return out, count_skipped(op, args, kwargs, out)
+
+    def _write(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], written: list[Any]) -> Any:
+        """Return the result of an operator that works in place. An empty ``out=`` gets its shape."""
+        empty = [name for _, name in _list_written(op) if isinstance(x := kwargs.get(name), Tensor) and not x.numel()]
+        if empty:
+            op(*to_meta(args), **(options := {name: to_meta(value) for name, value in kwargs.items()}))
+            for name in empty:
+                kwargs[name].resize_(options[name].shape)
+        count = len(op._schema.returns)
+        return None if not count else written[0] if count == 1 else tuple(written[-count:])
+
+    def _create(
+        self, op: Any, kind: _Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor], unknown: bool
+    ) -> Any:
+        """Return placeholders for an operator's new tensors, or NotImplemented if its kernel should run."""
+        if unknown and not op._schema.returns:  # an assertion
+            return None
+        options = {name: to_meta(value) for name, value in kwargs.items()}
+        if "device" in options or not inputs:
+            options["device"] = _META
+        try:
+            shaped, arguments = _resolve_masks(op, args) if unknown else (op, args)
+            meta = self._shapes.call(shaped, to_meta(arguments), options)
+        except Exception as error:
+            if not unknown:
+                return NotImplemented
+            if {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output} & {*op.tags}:
+                self._reject_shape(f"called {op.name()} with an output shape that depends on the data")
+            if isinstance(error, NotImplementedError) or "no fake impl" in str(error):
+                self._context.hub.fail(
+                    f"called {op.name()}", "an operator with shapes from torch.library.register_fake"
+                )
+            raise
+        if kwargs["device"].type == "meta" if kwargs.get("device") else any(x.is_meta for x in inputs):
+            return meta
+        results = _list_tensors([meta])
+        if not unknown:
+            # A corpus of token IDs stays real when it is converted or shuffled.
+            held = max((x.numel() for x in inputs if x.is_contiguous()), default=0)
+            if not any(is_large(x) and (is_float(x) or x.numel() > held) for x in results):
+                return NotImplemented
+        elif kind == "like" and (meta.numel() <= _MAX_LIKE_ELEMENTS or not (is_float(meta) or is_large(meta))):
+            return NotImplemented
+        return _allocate(meta)
+
+    def _reject_shape(self, action: str) -> NoReturn:
+        self._context.hub.fail(
+            action, "fixed shapes with --shapes-only, such as from torch.where, an expert capacity or a grouped matmul"
+        )
+
+
+@cache
+def _classify(op: Any) -> _Kind:
+    name = op._opname
+    if op.namespace in _WRAPPERS:
+        return "wrapper"
+    if op.namespace in ("profiler", "prim") or name in _VIEWS or not torch._C._dispatch_has_kernel(op.name()):
+        return "view"
+    keys = torch._C.DispatchKey
+    has_own_kernel = op.has_kernel_for_any_dispatch_key(_CPU)
+    if torch._C._dispatch_has_kernel_for_dispatch_key(op.name(), keys.CompositeImplicitAutograd) and not has_own_kernel:
+        return "composite"  # it arrives whole only in inference mode
+    if is_view(op) or torch.Tag.inplace_view in op.tags:
+        return "view"
+    if name in ("_local_scalar_dense", "equal", "allclose"):
+        return "read"
+    if (name.endswith("_like") or name.startswith("new_")) and "empty" not in name:
+        return "like"
+    return "overwrite" if name in ("copy_", "fill_", "zero_") else "compute"
+
+
+@cache
+def _list_written(op: Any) -> list[tuple[int, str]]:
+    """Return the position and name of each argument that an operator changes."""
+    return [(index, x.name) for index, x in enumerate(op._schema.arguments) if x.alias_info and x.alias_info.is_write]
+
+
+def _list_tensors(values: Iterable[Any]) -> list[Tensor]:
+    tensors = []
+    for value in values:
+        if isinstance(value, Tensor):
+            tensors.append(value)
+        elif isinstance(value, list | tuple):
+            tensors += _list_tensors(value)
+    return tensors
+
+
+def _allocate(meta: Any) -> Any:
+    if isinstance(meta, list | tuple):
+        return (list if isinstance(meta, list) else tuple)(map(_allocate, meta))
+    return placeholders.allocate_like(meta) if isinstance(meta, Tensor) else meta
+
+
+def _can_hold_data(x: Tensor) -> bool:
+    """Return whether overwriting a placeholder with known values makes it an ordinary tensor again."""
+    is_small = x.numel() <= _MAX_LIKE_ELEMENTS if is_float(x) else not is_large(x)
+    return is_small and not is_weight(x) and placeholders.fills_storage(x)
+
+
+def _resolve_masks(op: Any, args: Sequence[Any]) -> tuple[Any, Sequence[Any]]:
+    """Return a call with the same output shape, in which masks that have data are replaced by their indices."""
+    aten = torch.ops.aten
+    if op is aten.masked_select.default:
+        x, mask = torch.broadcast_tensors(*args)  # type: ignore[no-untyped-call]  # torch leaves it without types
+        op, args = aten.index.Tensor, (x, [mask])
+    if op is not aten.index.Tensor:
+        return op, args
+    indices = []
+    for index in args[1]:
+        is_mask = index is not None and index.dtype is torch.bool and get_value(index) is None
+        indices += index.nonzero().unbind(1) if is_mask else [index]
+    return op, (args[0], indices)
+
+
+def _is_called_from(file: str) -> bool:
+    return any(frame.f_code.co_filename.endswith(file) for frame, _ in traceback.walk_stack(sys._getframe()))

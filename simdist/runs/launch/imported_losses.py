@@ -1,0 +1,97 @@
+"""``simdist launch --shapes-only --losses``: the script's steady steps, repeated over a curve measured elsewhere."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from simdist.communication.event_log import EventLog
+from simdist.errors import InputError
+from simdist.files.loss_curves import LossCurve, read_loss_curve
+from simdist.machine.limits import IMPORTED_STEP_LIMIT
+from simdist.results.io.operation_log import write_program
+from simdist.results.io.recorder import write_json
+from simdist.results.io.repetition import Repetition
+from simdist.results.io.retimed_tables import write_step_columns
+from simdist.results.io.schemas import Column
+from simdist.results.steady_steps import SteadySteps
+from simdist.runs.loss_columns import spread_losses, summarize_losses
+from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.scenario.launch_settings import LaunchSettings
+
+
+class MeasuredLosses(NamedTuple):
+    """A curve, the length of its run, and its columns of ``steps.parquet``, each of shape [steps]."""
+
+    curve: LossCurve
+    steps: int
+    columns: Mapping[str, Column]
+
+
+def read_losses(settings: LaunchSettings) -> MeasuredLosses | None:
+    """Return the curve that the settings name, if any.
+
+    Raises:
+        InputError: If it cannot be read, or has no loss within ``losses.steps``.
+    """
+    if (given := settings.losses) is None:
+        return None
+    curve = read_loss_curve(given.file, settings.launch.tokens_per_step, **given.model_dump(exclude={"file", "steps"}))
+    last = max([*curve.train, *curve.validation])
+    IMPORTED_STEP_LIMIT.check(steps := given.steps or last, curve.name)
+    columns = {"train_loss": spread_losses(curve.train, steps), "val_loss": spread_losses(curve.validation, steps)}
+    if all(np.isnan(column).all() for column in columns.values()):
+        raise InputError(f"losses.steps: got {steps:,}, before the first loss in {curve.name}; expected up to {last:,}")
+    return MeasuredLosses(curve, steps, columns)
+
+
+def extend_launch(
+    folder: Path, settings: LaunchSettings, log: EventLog, summary: Mapping[str, Any], losses: MeasuredLosses
+) -> dict[str, Any]:
+    """Rewrite the folder of a finished launch as a run over all steps of a curve, and return its new summary.
+
+    Raises:
+        InputError: If the recorded steps do not determine the others. The folder is unchanged in that case.
+    """
+    curve, steady, recorded = losses.curve, SteadySteps(**summary["steady_steps"]), summary["steps"]
+    steps = [[waves for _, waves in log.iter_steps(rank)] for rank in range(settings.workers)]
+    period, after = steady.period or recorded, steady.first - 1
+    if after + period > steady.last or {*map(len, steps)} != {recorded} or recorded < 3:
+        raise InputError(
+            f"--losses: got {recorded} steps whose traffic does not repeat on all ranks; expected at least 3 steps and "
+            f"two periods: raise --max-steps. {folder} has the launch without losses"
+        )
+    if losses.steps < recorded:
+        raise InputError(
+            f"--losses: got {losses.steps} steps in {curve.name}; expected at least the {recorded} launched"
+        )
+    # The last step ends what is in flight, but it can only follow the step of the cycle that it followed in the script.
+    ending = [recorded - 1] if (losses.steps - recorded) % period == 0 and steady.last < recorded else []
+    repeats, left = divmod(losses.steps - after - len(ending), period)
+    repetition, shortened = Repetition(after, period, repeats), EventLog(settings.workers)
+    shortened.waves, shortened.ended = log.waves, log.ended
+    for rank, own in enumerate(steps):
+        for number, index in enumerate([*range(after + period), *range(after, after + left), *ending], 1):
+            shortened.wave_indices[rank].extend(own[index])
+            shortened.add_reports(rank, [(number, {})])
+    times = RepeatedSteps(shortened, repetition).replay(settings, traced=False)
+    extended = {
+        # As for a plan, the step time is now the mean over the whole run.
+        **{
+            key: value for key, value in summary.items() if key not in ("step_seconds", "communication", "steady_steps")
+        },
+        "steps": losses.steps,
+        **summarize_losses(losses.columns, curve.name),
+        **times.summarize(),
+        "imported_losses": {"file": curve.name, "sha256": curve.sha256, "run": curve.run, "columns": curve.columns},
+        "repetition": repetition._asdict(),
+        "notes": [*summary["notes"], *curve.notes],
+    }
+    write_program(folder / "program.json", shortened, by_step=True)
+    write_step_columns(folder / "steps.parquet", {**losses.columns, **times.columns})
+    times.table.write(folder / "ledger.parquet", *times.times)
+    write_json(folder / "summary.json", extended)
+    return extended

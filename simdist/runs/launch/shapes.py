@@ -1,0 +1,50 @@
+"""What a launch with ``--shapes-only`` adds to its summary: peak memory, and notes on placeholders and files."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from simdist.launcher.protocol import ShapeReport
+from simdist.timing.compute.device_specs import SAFETY_MARGIN
+from simdist.timing.compute.settings import ComputeSettings
+
+#: The most lines, and the most files, that a note names.
+_MAX_LINES, _MAX_FILES = 12, 4
+
+
+def summarize_memory(reports: Sequence[tuple[int, ShapeReport]], compute: ComputeSettings) -> dict[str, Any]:
+    """Return ``peak_memory`` of ``summary.json``: the figures of the largest rank, and of each that ran."""
+    ranks = [
+        {"rank": rank, "in_use_bytes": x.memory.in_use, "reserved_bytes": x.memory.reserved} for rank, x in reports
+    ]
+    return assess_memory({**max(ranks, key=lambda entry: entry["reserved_bytes"]), "ranks": ranks}, compute)
+
+
+def assess_memory(memory: Mapping[str, Any], compute: ComputeSettings) -> dict[str, Any]:
+    """Return ``peak_memory`` with the capacity of the smallest device, and a verdict in the terms of a plan."""
+    device, reserved = compute.smallest.memory_bytes, memory["reserved_bytes"]
+    if device is None:
+        verdict = "size of the device's memory not known"
+    elif reserved <= device:
+        verdict = "fits" if SAFETY_MARGIN * reserved <= device else "fits with little to spare"
+    else:
+        verdict = "too tight" if memory["in_use_bytes"] <= device else "does not fit"
+    return {**memory, "device_bytes": device, "verdict": verdict}
+
+
+def review_shapes(reports: Sequence[tuple[int, ShapeReport]]) -> list[str]:
+    """Return the notes on the lines that read placeholders, and on the files that were left alone."""
+    notes = []
+    if lines := _join([line for _, report in reports for line in report.reads], _MAX_LINES):
+        notes.append(
+            f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
+        )
+    if files := _join([file for _, report in reports for file in report.spared], _MAX_FILES):
+        notes.append(f"--shapes-only saves no weights and changes no existing file, so it left out changes to {files}")
+    return notes
+
+
+def _join(names: Sequence[str], limit: int) -> str:
+    names = [*dict.fromkeys(names)]
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")

@@ -1,0 +1,114 @@
+"""Scripts that only run with ``--shapes-only``. The argument selects one."""
+
+import contextlib
+import itertools
+import shutil
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from safetensors.torch import save_file
+from torch import nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.utils.data import DataLoader
+
+import simdist
+
+WIDTH = 2**17
+dist.init_process_group("nccl")
+
+
+def train(after=lambda model, loss: None):
+    """Train 64 GiB of weights for ever."""
+    model = nn.Linear(WIDTH, WIDTH, bias=False)
+    nn.init.trunc_normal_(model.weight, std=0.02, a=-0.06, b=0.06)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    for step in itertools.count():
+        loss = model(torch.randn(8, WIDTH)).mean()
+        loss.backward()
+        dist.all_reduce(model.weight.grad)
+        if step == 0:
+            after(model, loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        simdist.log(loss=loss)
+
+
+def check_values(model, loss):
+    assert loss.item() == loss.tolist() == loss.detach().cpu().numpy() == 1.0
+    assert torch.isfinite(model.weight.grad[:16]).all()
+    dist.all_reduce(failed := torch.isnan(loss).any().float())
+    assert not failed > 0
+    dist.all_reduce(count := torch.tensor(3))
+    assert count == 3 * dist.get_world_size()
+    dist.broadcast_object_list(names := [dist.get_rank()], 5)
+    assert names == [5]
+    assert next(iter(DataLoader([0], collate_fn=lambda batch: torch.ones(2**21).sum()))) == 2**21
+    with torch.inference_mode():
+        assert model(torch.ones(3, WIDTH))[torch.tensor([True, False, True])].shape == (2, WIDTH)
+    if dist.get_rank() == 0:
+        change_files(model.state_dict())
+    dist.barrier()
+    model.load_state_dict(torch.load("new.pt"))
+
+
+def change_files(state):
+    torch.save(state, "new.pt")
+    torch.save(state, "old/saved")
+    torch.save({"step": 1}, "old/counters")
+    for name in ("old/opened", "opened.pt"):
+        with Path(name).open("wb") as file:
+            torch.save(state, file)
+    torch.save(state, "draft")
+    Path("draft").replace("old/replaced")
+    save_file(state, "old/safetensors")
+    dcp.save(state, checkpoint_id="old")
+    for name in ("old/log", "new.log"):
+        with Path(name).open("a") as file:
+            file.write("loss")
+    Path("old/deleted").unlink()
+    Path("old").rename("older")
+    shutil.rmtree("old")
+
+
+def ordinary():
+    train(check_values)
+
+
+def meta():
+    with torch.device("meta"):
+        train()
+
+
+def fake():
+    with FakeTensorMode():
+        train()
+
+
+def stubborn():
+    while True:
+        with contextlib.suppress(BaseException):
+            train()
+
+
+def endless():
+    error = nn.Parameter(torch.ones(()))
+    while error.item() > 0.1:
+        error.data /= 2
+
+
+def data_dependent():
+    layer = nn.Linear(4, 4)
+    scores = layer(torch.ones(4, 4))
+    if dist.get_rank() == 0:
+        scores[scores > 0]
+    elif dist.get_rank() == 1:
+        layer(scores[: int(scores.argmax())])
+    else:
+        layer.register_forward_hook(lambda module, args, out: out.argmax(0).tolist())
+        layer(scores)
+
+
+globals()[sys.argv[1]]()

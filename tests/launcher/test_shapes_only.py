@@ -1,0 +1,163 @@
+"""``launch --shapes-only`` and ``--max-steps``: equality with real launches, placeholders, files and loss curves."""
+
+import json
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import simdist
+from simdist.commands.cli import app
+from simdist.errors import InputError, ProgramError
+from simdist.results.io.operation_log import read_program
+from simdist.results.io.step_columns import TIME_COLUMNS
+
+STYLES, WITHOUT_DATA = (Path(__file__).with_name("scripts") / f"{x}.py" for x in ("parallel_styles", "without_data"))
+TOGETHER = "ddp fsdp2 hsdp tensor diloco pipeline"
+OLD_FILES = ("saved", "counters", "opened", "replaced", "safetensors", "log", "deleted", ".metadata")
+WEIGHTS = 2**34
+
+
+def run_command(*words):
+    with pytest.raises(SystemExit) as ended:
+        app(list(map(str, words)), prog_name="simdist")
+    assert ended.value.code == 0
+
+
+def list_operations(run):
+    log = read_program(run.folder / "program.json")
+    return [[log.waves[index] for index in indices] for indices in log.wave_indices]
+
+
+def locate(text):
+    lines = WITHOUT_DATA.read_text().splitlines()
+    return f"{WITHOUT_DATA.name}:{next(number for number, line in enumerate(lines, 1) if text in line)}"
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive(keep=["together"])
+@pytest.mark.parametrize(
+    ("styles", "options", "processes"),
+    [
+        pytest.param(TOGETHER, {}, 6, id="together"),
+        *((style, {}, 3) for style in ("ddp", "fsdp1", "fsdp2", "hsdp", "diloco")),
+        ("tensor", {}, 4),
+        ("pipeline", {"max_steps": 2, "wire": {"send": "int8", "all_gather": "int8"}}, 4),
+        ("handwritten_pipeline", {"max_steps": 2}, 6),
+        ("unequal_groups", {}, 8),
+        ("store_counter", {}, 8),
+    ],
+)
+def test_operations_bytes_and_times_equal_those_of_a_real_launch(tmp_path, styles, options, processes):
+    real, shapes = (
+        simdist.launch(STYLES, styles.split(), workers=8, out=tmp_path / str(flag), shapes_only=flag, **options)
+        for flag in (False, True)
+    )
+    pd.testing.assert_frame_equal(shapes.ledger, real.ledger, check_exact=True)
+    assert list_operations(shapes) == list_operations(real)
+    assert shapes.steps[[*TIME_COLUMNS]].equals(real.steps[[*TIME_COLUMNS]])
+    assert len(real.steps) == options.get("max_steps", 3 * len(styles.split()))
+    assert len(shapes.summary["peak_memory"]["ranks"]) == processes
+
+
+@pytest.fixture(scope="module")
+def large(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("large")
+    (folder / "old").mkdir()
+    for name in OLD_FILES:
+        (folder / "old" / name).write_text("real")
+    (folder / "curve.csv").write_text("tokens,val_loss\n5000,3.5\n10000,3.0\n")
+    options = ["--shapes-only", "--max-steps=3", "--workers=32", "--over=compute.memory=80GB,1TB"]
+    options += ["--losses=curve.csv", "--set=launch.tokens_per_step=10", "--set=network.latency=0"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        run_command("launch", *options, "--out=run", WITHOUT_DATA, "ordinary")
+    return simdist.load(folder / "run")
+
+
+@pytest.mark.slow
+class TestLargeScript:
+    def test_memory_is_weights_gradients_and_momentum_but_is_not_allocated(self, large):
+        assert large.summary["peak_memory"]["in_use_bytes"] == pytest.approx(3 * 4 * WEIGHTS, rel=1e-3)
+        assert large.summary["peak_rss_bytes"] < 2e9
+
+    def test_verdict_follows_the_retimed_device(self, large):
+        found = [json.loads(file.read_text())["peak_memory"] for file in large.folder.glob("retimed/*/summary.json")]
+        assert {one["device_bytes"]: one["verdict"] for one in found} == {80e9: "does not fit", 1e12: "fits"}
+
+    def test_notes_name_the_lines_that_read_placeholders_and_the_ranks_that_ran(self, large):
+        notes = " ".join(large.summary["notes"])
+        assert locate("loss.item()") in notes
+        assert locate("assert count") not in notes
+        assert "ranks 0, 1, 5, 31" in notes
+
+    def test_existing_files_are_unchanged_and_no_weights_are_written(self, large):
+        folder = large.folder.parent
+        assert {file.name: file.read_text() for file in (folder / "old").iterdir()} == dict.fromkeys(OLD_FILES, "real")
+        assert {file.name for file in folder.iterdir()} == {"old", "curve.csv", "run", "new.log"}
+        assert "old/saved" in " ".join(large.summary["notes"])
+
+    def test_steps_repeat_over_the_curve_and_placeholders_are_no_losses(self, large):
+        steps, sent = large.steps, 2 * 31 / 32 * 4 * WEIGHTS
+        assert (len(steps), steps.val_loss.dropna().tolist(), steps.train_loss.count()) == (1000, [3.5, 3.0], 0)
+        assert set(steps.sent_bytes_per_worker[1:]) == {sent}
+        assert large.summary["simulated_seconds"] == pytest.approx(1000 * sent * 8 / 1e9, rel=1e-3)
+
+    @pytest.mark.exhaustive
+    def test_report_and_compare_name_the_curve(self, large, tmp_path, capsys):
+        for words in (("report", large.folder, "--out", tmp_path / "report"), ("compare", large.folder, large.folder)):
+            run_command(*words)
+            assert "imported" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("style", ["meta", "fake", "stubborn"])
+def test_own_fake_tensors_and_caught_exits_give_the_closed_forms(tmp_path, style):
+    run = simdist.launch(WITHOUT_DATA, [style], workers=2, out=tmp_path / "run", shapes_only=True, max_steps=3)
+    assert run.steps.sent_bytes_per_worker.tolist() == [4 * WEIGHTS] * 3
+    assert sum(getattr(wave[0], "flops", 0) for wave in list_operations(run)[0]) == 3 * 4 * 8 * WEIGHTS
+    assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(3 * 4 * WEIGHTS, rel=1e-3)
+    assert run.summary["final_train_loss"] is None
+
+
+@pytest.mark.slow
+def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
+    with pytest.raises(ProgramError) as raised:
+        simdist.launch(WITHOUT_DATA, ["data_dependent"], workers=3, out=tmp_path / "run", shapes_only=True)
+    for text in ("scores > 0", "int(scores", "argmax(0)"):
+        assert locate(text) in str(raised.value)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_loop_that_waits_for_a_value_fails_with_its_line(tmp_path):
+    with pytest.raises(ProgramError, match=locate("while error")):
+        simdist.launch(WITHOUT_DATA, ["endless"], workers=1, out=tmp_path / "run", shapes_only=True)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_too_many_differing_ranks_fail_with_the_call(tmp_path):
+    with pytest.raises(ProgramError, match=r"all_reduce of 1 .* rank 127 .*all_reduce of 64 .*launch.ranks=all"):
+        simdist.launch(STYLES, ["unequal_groups"], workers=128, out=tmp_path / "run", shapes_only=True)
+
+
+@pytest.mark.parametrize(
+    ("shapes_only", "key", "value"),
+    [
+        (True, "launch.compute", "measured"),
+        (True, "launch.loss_pattern", "(1)"),
+        (True, "launch.ranks", [4]),
+        (True, "launch.tokens_per_step", 8),
+        (True, "engine.name", "ray"),
+        (True, "losses", "missing.csv"),
+        (False, "launch.ranks", "all"),
+        (False, "launch.max_steps", 0),
+        (False, "losses", "curve.csv"),
+    ],
+)
+def test_settings_that_cannot_apply_are_rejected_before_the_launch(tmp_path, shapes_only, key, value):
+    with pytest.raises(InputError, match=key):
+        simdist.launch(STYLES, workers=4, out=tmp_path / "run", shapes_only=shapes_only, settings={key: value})
+    assert not (tmp_path / "run").exists()
