@@ -196,13 +196,16 @@ def format_size(size: float) -> str:
 
 
 def format_time(seconds: float) -> str:
-    """Format a duration in s, ms, us or ns, depending on its magnitude.
+    """Format a duration in h, s, ms, us or ns, depending on its magnitude.
 
-    >>> format_time(0.0042), format_time(75)
-    ('4.2ms', '75s')
+    >>> format_time(0.0042), format_time(75), format_time(4.2e5), format_time(4.2e8)
+    ('4.2ms', '75s', '116.7h', '116700h')
     """
     if seconds == 0:
         return "0s"
+    if 9999.5 <= abs(seconds) < math.inf:  # four digits of seconds would need an exponent
+        hours = float(f"{seconds / TIME_UNITS['h']:.4g}")
+        return f"{hours:.12g}h"
     for scale, unit in [(1.0, "s"), (1e-3, "ms"), (1e-6, "us")]:
         if abs(seconds) >= scale:
             return f"{seconds / scale:.4g}{unit}"
