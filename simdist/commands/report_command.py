@@ -13,6 +13,7 @@ from rich.text import Text
 from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.labels import list_labels, quote_label
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import (
@@ -136,10 +137,10 @@ def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: C
         redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.panel_networks}
         short_tables = [table.select_columns({*table.header} - redundant) for table in short_tables]
     _show(short_tables, comparison.target_description, show_significance=comparison.seeds > 1)
-    for label, reason in used.left_out.items():
-        print(f"{label} is not in the table of bandwidths: {reason}")
-    for label in used.without_compression_time:
-        print(f"{label}: {MISSING_COSTS_NOTE}")
+    for omission in used.describe_omissions():
+        print(omission)
+    if used.without_compression_time:
+        print(f"{list_labels(used.without_compression_time)}: {MISSING_COSTS_NOTE}")
 
 
 def _show(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
@@ -149,7 +150,7 @@ def _show(found: Sequence[Table], below_the_first: str = "", show_significance: 
         if table.name == "winners":  # sentences fit any width
             for question, ahead, value, lead, decided in table.texts:
                 significance = f"; significant: {decided}" if show_significance else ""
-                print(wrap(f"  {question}: {ahead}, {value}, {lead}{significance}", "    "))
+                print(wrap(f"  {question}: {quote_label(ahead)}, {value}, {lead}{significance}", "    "))
         else:
             first, *others = table.headings
             rows = [({first: row[0]}, dict(zip(others, row[1:], strict=True))) for row in table.texts]

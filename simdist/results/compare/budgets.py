@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from simdist.errors import InputError
+from simdist.results.compare.labels import list_labels, quote_label
 from simdist.results.compare.loss_metrics import (
     FINAL_TRAIN_LOSS,
     LossKind,
@@ -145,12 +146,12 @@ def list_budget_caveats(runs: Sequence[Run], target: Target) -> list[str]:
     if target.exists and missed:
         labels = dict.fromkeys(str(run.scenario.get("label")) for run in missed)
         caveats.append(
-            f"Out of budgets before the target: {', '.join(labels)}. With more tokens they might reach it first; add a "
+            f"Out of budgets before the target: {list_labels(labels)}. With more tokens they might reach it first; add a "
             "larger budget or raise --target."
         )
     planned = {file: len(read_yaml(file)["budgets"]) for file in {*map(get_study_file, merged)}}
     partial = dict.fromkeys(
-        f"{run.scenario.get('label')} (up to {run.scenario['steps'] if run.finished else 0:,} steps)"
+        f"{quote_label(str(run.scenario.get('label')))} (up to {run.scenario['steps'] if run.finished else 0:,} steps)"
         for run in merged
         if len(run.budgets) < planned[get_study_file(run)]
     )

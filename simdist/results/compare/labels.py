@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from simdist.results.config_diff import canonical_json, flatten_config
@@ -106,6 +106,30 @@ def join_words(words: Sequence[str], conjunction: str = "and", limit: int | None
     if limit is not None and len(words) > limit:
         words = [*words[: limit - 1], f"{len(words) - limit + 1} others"]
     return f" {conjunction} ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
+
+
+def quote_label(label: str) -> str:
+    """Put a label in quotation marks if a sentence would otherwise read it as several labels or clauses.
+
+    >>> quote_label("Dion, rank 4"), quote_label("Dion (rank 4, bf16)")
+    ('“Dion, rank 4”', 'Dion (rank 4, bf16)')
+    """
+    return f"“{label}”" if re.search(r"[,;]|[.:] | (and|or) ", re.sub(r"\([^()]*\)", "", label)) else label
+
+
+def join_labels(labels: Iterable[str], conjunction: str = "and", limit: int | None = None) -> str:
+    """Join the labels of methods or runs as :func:`join_words` does, quoting those that need it."""
+    return join_words([*map(quote_label, labels)], conjunction, limit)
+
+
+def list_labels(labels: Iterable[str]) -> str:
+    """Join labels with commas, quoting those that need it."""
+    return ", ".join(map(quote_label, labels))
+
+
+def group_by_reason(reasons: Mapping[str, str]) -> dict[str, list[str]]:
+    """Invert label -> reason, so that a reason which several labels share can be stated once."""
+    return {reason: [label for label in reasons if reasons[label] == reason] for reason in reasons.values()}
 
 
 def display_name(name: str) -> str:

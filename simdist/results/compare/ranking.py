@@ -62,6 +62,11 @@ class Ranking:
     tied: Any
 
     @property
+    def tested(self) -> bool:
+        """Whether any two methods share enough seeds for a significance test."""
+        return self.lead.count > 1
+
+    @property
     def significant(self) -> Any:
         """Mask [...] of the grid points at which one method is significantly better than all others."""
         return (self.leader >= 0) & ~self.tied.any(axis=0)

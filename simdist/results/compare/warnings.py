@@ -11,8 +11,10 @@ import numpy as np
 
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
 from simdist.results.compare.budgets import list_budget_caveats
+from simdist.results.compare.labels import list_labels
 from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
+from simdist.results.compare.privacy import list_privacy_caveats
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import hash_results
 from simdist.results.imported_losses import describe_estimate
@@ -160,7 +162,7 @@ def _labels(runs: Sequence[Run]) -> str:
 
 def _join_names(names: Sequence[str]) -> str:
     rest = len(names) - _MAX_NAMES
-    return ", ".join(names) if rest <= 1 else f"{', '.join(names[:_MAX_NAMES])} and {rest} more"
+    return list_labels(names) if rest <= 1 else f"{list_labels(names[:_MAX_NAMES])} and {rest} more"
 
 
 def list_caveats(
@@ -176,11 +178,12 @@ def list_caveats(
     scripts = any(method.runs[0].launched or method.runs[0].imported for method in shown)
     caveats = _list_script_caveats(shown, target) if scripts else []
     caveats += list_budget_caveats([run for method in shown for run in method.runs], target)
+    caveats += list_privacy_caveats(shown)
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
     if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
         caveats.append(
-            f"Settings were chosen on one seed ({', '.join(single)}): the intervals do not include tuning "
+            f"Settings were chosen on one seed ({list_labels(single)}): the intervals do not include tuning "
             "error. Add seeds with tuning.seeds."
         )
     if open_ends := [f"{method.label} ({', '.join(method.grid_edges)})" for method in methods if method.grid_edges]:
@@ -191,13 +194,13 @@ def list_caveats(
             first, remedy = "smallest budget", "add a smaller budget"
         side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
         caveats.append(
-            f"{side} the target {target.text} at the {first}: {', '.join(early)}. Their times are "
+            f"{side} the target {target.text} at the {first}: {list_labels(early)}. Their times are "
             f"upper bounds; {verb} the target or {remedy}."
         )
     if len(shown) > 1 and not all(method.lacks_loss(target.kind) for method in shown):
         seeds = {method.label: len(method.runs) for method in shown}
         if single := [label for label, count in seeds.items() if count == 1]:
-            which = "each method" if len(single) == len(seeds) else ", ".join(single)
+            which = "each method" if len(single) == len(seeds) else list_labels(single)
             caveats.append(f"One seed of {which}: differences are not tested for significance.")
         if decaying := _reached_during_decay([one for one in shown if not one.runs[0].budgets], target).values():
             when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
@@ -207,7 +210,7 @@ def list_caveats(
             )
     if chosen := [method.label for method in methods if _tuned_on_reported_seeds(method)]:
         caveats.append(
-            f"Settings were chosen on the reported seeds ({', '.join(chosen)}), which favors the most-tuned methods; "
+            f"Settings were chosen on the reported seeds ({list_labels(chosen)}), which favors the most-tuned methods; "
             "simdist tune uses separate seeds."
         )
     return caveats

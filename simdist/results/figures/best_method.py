@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -36,6 +37,21 @@ HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++", "**", "OO")
 PALE, FAINT = 0.85, "#bbbbbb"
 #: background for text on hatched regions
 BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
+UNTESTED_NOTE = "Leads are not tested for significance, which needs two seeds in common."
+
+
+def describe_shades(ranking: Ranking) -> str:
+    """Return the caption's sentence on significance, which mentions only the shades that the map has."""
+    test = "(95%, paired by seed, pointwise)"
+    if not ranking.tested:
+        return UNTESTED_NOTE
+    if _has_both_shades(ranking):
+        return f"Saturated colors mark a significant lead over every other method {test}, and pale colors any other."
+    return f"{'Every' if ranking.significant.any() else 'No'} lead is significant {test}."
+
+
+def _has_both_shades(ranking: Ranking) -> bool:
+    return bool(0 < ranking.significant.sum() < (ranking.leader >= 0).sum())
 
 
 @with_style
@@ -68,7 +84,8 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     axes.grid(False)
     axes.set_ylim(found.targets[0], found.targets[-1])
     axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
-    entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
+    if _has_both_shades(ranking):
+        entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
     add_legend_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
@@ -76,6 +93,8 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
 @with_style
 def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     """Draw which method reaches the target loss first at each bandwidth, with a row for each worker count."""
+    if not any(ranking.tested for _, ranking in found.values()):  # otherwise no row would name a method
+        found = {at: (rates, replace(one, tied=np.zeros_like(one.tied))) for at, (rates, one) in found.items()}
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
     styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))

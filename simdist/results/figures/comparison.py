@@ -8,10 +8,15 @@ from collections.abc import Callable, Iterator
 
 from simdist.results.compare.best_method import build_target_map, build_worker_map
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import list_labels, rate_label
 from simdist.results.compare.loss_metrics import Metric, describe_smoothing
 from simdist.results.compare.metric_targets import list_metrics
-from simdist.results.figures.best_method import plot_best_by_target, plot_best_by_workers
+from simdist.results.figures.best_method import (
+    UNTESTED_NOTE,
+    describe_shades,
+    plot_best_by_target,
+    plot_best_by_workers,
+)
 from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
 from simdist.results.figures.footnote import add_footnote
@@ -117,7 +122,7 @@ def _no_traffic_reason(comparison: Comparison) -> str:
         for method in comparison.shown
         if not all(run.steps["sent_bytes_per_worker"].sum() > 0 for run in method.runs)
     ]
-    return f"{', '.join(silent)} sent no bytes (one worker?)" if silent else ""
+    return f"{list_labels(silent)} sent no bytes (one worker?)" if silent else ""
 
 
 def _loss_vs_time(comparison: Comparison) -> ReportFigure:
@@ -166,7 +171,7 @@ def _time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
         caption += " The horizontal line is one site alone at the same global batch; above it, distributing only hurts."
     missed = [one.label for one in comparison.shown if one.label not in reached and not one.lacks_loss(target.kind)]
     if missed:
-        caption += f" Not reached by every seed of: {', '.join(missed)}."
+        caption += f" Not reached by every seed of: {list_labels(missed)}."
     return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison))
 
 
@@ -180,10 +185,7 @@ def _best_by_target(comparison: Comparison) -> ReportFigure:
     if found is None or len(found.targets) < 2:
         why = _no_bandwidths_reason(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
         return ReportFigure("best_method", title, "", None, why)
-    caption = (
-        "The crossover bandwidth depends on the target loss. Saturated colors mark a significant lead over every "
-        "other method (95%, paired by seed, pointwise); pale colors mark a lead that is not significant."
-    )
+    caption = f"The crossover bandwidth depends on the target loss. {describe_shades(found.ranking)}"
     if comparison.one_site:
         caption += " One site alone is not ranked here, and may be faster."
     return ReportFigure("best_method", title, caption, plot_best_by_target(comparison, found))
@@ -201,7 +203,9 @@ def _best_by_workers(comparison: Comparison) -> ReportFigure:
             "the methods were not compared at several worker counts",
             applicable=False,
         )
-    caption = f"Time to {found.target.goal}. A method is named where its lead is significant."
+    tested = any(ranking.tested for _, ranking in found.rankings.values())
+    rule = "A method is named where its lead is significant." if tested else UNTESTED_NOTE
+    caption = f"Time to {found.target.goal}. {rule}"
     return ReportFigure("best_by_workers", title, caption, plot_best_by_workers(found.rankings))
 
 
@@ -240,7 +244,7 @@ def _time_split(comparison: Comparison) -> ReportFigure:
     if has_pipeline(shown.values()):
         caption += " A pipeline has bubbles even if communication takes no time."
     if unknown := [label for label, run in shown.items() if math.isnan(run.mean_seconds("hidden_comm_seconds"))]:
-        caption += f" Overlap was not measured for {', '.join(unknown)}."
+        caption += f" Overlap was not measured for {list_labels(unknown)}."
     return ReportFigure("time_split", title, caption, plot_time_split(comparison))
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import list_labels, rate_label
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.figures.pipeline import format_share, plot_pipeline_timeline
 from simdist.results.figures.report_figure import ReportFigure
@@ -46,7 +46,7 @@ def draw_pipeline_timelines(comparison: Comparison) -> Iterator[ReportFigure]:
         sources = [some[0] for some in by_method]
     for number, source in enumerate(sources[:MAX_TIMELINES], 1):
         yield _draw(_NAME if number == 1 else f"{_NAME}_{number}", source, comparison.seeds > 1)
-    if omitted := ", ".join(source.label for source in sources[MAX_TIMELINES:]):
+    if omitted := list_labels(source.label for source in sources[MAX_TIMELINES:]):
         reason = f"a report draws at most {MAX_TIMELINES}; report the other runs separately"
         yield ReportFigure(f"{_NAME}_{MAX_TIMELINES + 1}", f"Pipeline timelines of {omitted}", "", None, reason)
 

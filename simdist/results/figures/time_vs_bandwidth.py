@@ -16,7 +16,7 @@ from matplotlib.ticker import FuncFormatter
 from simdist.results.compare.best_method import BandwidthSpan, build_target_map, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import quote_label, rate_label
 from simdist.results.compare.ranking import find_crossovers
 from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.figures.style import (
@@ -116,7 +116,7 @@ def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[s
         texts = (
             (f"{span.method} is fastest", span.method)
             if span.method
-            else (" or ".join(span.candidates) or "no clear winner",)
+            else (" or ".join(map(quote_label, span.candidates)) or "no clear winner",)
         )
         # a character is about 1/70 of the axes' width
         text = next((text for text in texts if len(text) * 0.0145 <= width), "")

@@ -29,6 +29,8 @@ _ESCAPES = {
     "`": r"\textasciigrave{}",
     '"': r"\texttt{\char34}",
     "–": "--",
+    "“": r"\textquotedblleft{}",
+    "”": r"\textquotedblright{}",
     "\N{MINUS SIGN}": "$-$",
 }
 _LIGATURES = ("--", "''", ",,")

@@ -77,6 +77,14 @@ class StoredRepetition(FileSchema):
     sampled: bool
 
 
+class StoredPrivacy(FileSchema):
+    """Schema of ``privacy`` in ``summary.json``: the run's guarantee, or the reason why it has none."""
+
+    epsilon: Amount | None = None
+    delta: Amount = 0.0
+    reason: str = ""
+
+
 class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
@@ -96,6 +104,7 @@ class Summary(FileSchema):
     step_seconds: Amount | None = None
     imported_losses: ImportedLosses | None = None
     repetition: StoredRepetition | None = None
+    privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
     global_batch: Count = 0
     notes: list[str] = Field(default_factory=list)

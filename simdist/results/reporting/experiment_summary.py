@@ -7,7 +7,8 @@ from pathlib import PurePath
 from typing import Any
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.labels import LABEL_DEFINITIONS, format_setting, join_words, rate_label
+from simdist.results.compare.labels import LABEL_DEFINITIONS, display_name, format_setting, join_words, rate_label
+from simdist.results.compare.privacy import describe_privacy
 from simdist.results.config_diff import flatten_config
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import get_bandwidth
@@ -61,6 +62,8 @@ def _describe_scenarios(comparison: Comparison, settings: Sequence[Mapping[str, 
         "Model": _describe_models(settings),
         "Data": ", ".join(filter(None, data)),
         "Mesh": _describe_meshes(settings),
+        "Schedule": _describe_schedules(settings),
+        "Privacy": describe_privacy(comparison.shown_runs),
     }
 
 
@@ -115,9 +118,18 @@ def _describe_meshes(settings: Sequence[Mapping[str, Any]]) -> str:
     replicas, shards = mesh[0], mesh[-1]
     if replicas == shards == "1":
         return f"{mesh[1]} pipeline stages" if staged else "1 worker"
-    kind = "FSDP" if replicas == "1" else "DDP" if shards == "1" else "HSDP"
     sizes = " × ".join(_count(size, axis.removesuffix("s")) for size, axis in zip(mesh, axes, strict=True))
+    # DDP and HSDP mean that the replicas average their gradients at every step, which other schedules need not do.
+    if replicas != "1" and _describe_schedules(settings):
+        return sizes if shards == "1" else f"{sizes} (FSDP in each {'pipeline stage' if staged else 'replica'})"
+    kind = "FSDP" if replicas == "1" else "DDP" if shards == "1" else "HSDP"
     return f"{sizes} ({kind}{' in each pipeline stage' if staged else ''})"
+
+
+def _describe_schedules(settings: Sequence[Mapping[str, Any]]) -> str:
+    """List the schedules; return an empty string if all runs have the default one, whose display name is empty."""
+    names = [str(one.get("schedule.name") or "") for one in settings]
+    return _list_values(name.rpartition(":")[2] for name in names) if any(map(display_name, names)) else ""
 
 
 def _list_conditions(comparison: Comparison) -> list[Mapping[str, Any]]:

@@ -10,7 +10,7 @@ import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_interval, paired_difference
-from simdist.results.compare.labels import join_words
+from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.compare.traffic import BYTES_NOTE
@@ -28,6 +28,7 @@ from simdist.results.summary_tables.base import (
     size_text,
 )
 from simdist.results.summary_tables.comparison import STEP_NOTE, Row, describe_one_site, to_target_cell
+from simdist.results.summary_tables.privacy import add_epsilon_column
 
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
@@ -64,7 +65,7 @@ def build_headline_table(comparison: Comparison) -> Table:
         ]
         for method in comparison.shown
     ]
-    title = f"Final {comparison.final_kind} loss and bytes per step"
+    title, alone = f"Final {comparison.final_kind} loss and bytes per step", None
     if target.exists and comparison.has_simulated_time:
         title = f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.goal}"
         alone = comparison.one_site
@@ -91,7 +92,9 @@ def build_headline_table(comparison: Comparison) -> Table:
             for row, seconds in zip(rows, comparison.step_seconds[place].values(), strict=True):
                 row.append(Cell(seconds_text(seconds), seconds))
         return Table("headline", title, header, rows, note).select_columns({*header} - {"final loss"})
-    return Table("headline", title, header, rows, note).mark_origin(comparison.origin)
+    runs = {method.label: method.runs for method in comparison.shown}
+    groups = [*runs.values(), *([runs[alone.method]] if alone else [])]
+    return add_epsilon_column(Table("headline", title, header, rows, note), groups).mark_origin(comparison.origin)
 
 
 def format_headline_table(comparison: Comparison, width: int = 100) -> str:
@@ -145,7 +148,8 @@ def _describe_times(comparison: Comparison) -> str:
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
-        who = f"Only {reaching[0]} reaches {goal}{every_seed}," if rivals else f"{reaching[0]} reaches {goal}"
+        name = quote_label(reaching[0])
+        who = f"Only {name} reaches {goal}{every_seed}," if rivals else f"{name} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
     ranking = rank_methods(logs, comparison.final_losses)
@@ -167,7 +171,8 @@ def _describe_times(comparison: Comparison) -> str:
         ).mean
         if gain >= TIE_TOLERANCE:
             where = f" at {span[0]}" if len(span) > 1 else ""
-            text += f" ({geomean_cell(mean_interval([gain]), RATIO_SCALES).text} as fast as {other}{where})"
+            ratio = geomean_cell(mean_interval([gain]), RATIO_SCALES).text
+            text += f" ({ratio} as fast as {quote_label(other)}{where})"
     # Between the two ends, only the widest regime is named; the figure shows the others.
     widest = sorted(regimes[1:-1], key=lambda regime: -len(regime[1]))[:1]
     for leaders, span in [*widest, *regimes[1:][-1:]]:
@@ -191,7 +196,7 @@ def _describe_losses(comparison: Comparison) -> str:
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
     if sum(not method.lacks_loss(comparison.final_kind) for method in comparison.shown) == 1:
-        return f"The {loss} of {verdict.leader} is {value}"
+        return f"The {loss} of {quote_label(verdict.leader)} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
     if _is_doubtful(comparison, verdict, leaders):
         value += ", not significant"
@@ -214,7 +219,7 @@ def _describe_bytes(comparison: Comparison) -> str:
     leaders, other = [label for label in sizes if label not in others], _choose_reference(comparison, others)
     return (
         f"{_name_methods(comparison, leaders)} send{'s' if len(leaders) == 1 else ''} the fewest {kind} bytes "
-        f"({size_text(fewest)} per step, against {size_text(sizes[other])} for {other})"
+        f"({size_text(fewest)} per step, against {size_text(sizes[other])} for {quote_label(other)})"
     )
 
 
@@ -232,7 +237,7 @@ def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[
 def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:
     if len(labels) == len(comparison.shown) > 2:
         return "All methods" if starts_sentence else "all methods"
-    return join_words(labels, limit=3)
+    return join_labels(labels, limit=3)
 
 
 def _describe_span(networks: list[str]) -> str:

@@ -16,7 +16,7 @@ import jinja2
 from simdist.errors import InputError, format_command
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.labels import find_differing_settings, join_words
+from simdist.results.compare.labels import find_differing_settings, join_labels
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
@@ -222,7 +222,7 @@ def _template() -> jinja2.Template:
 
 
 def _title(comparison: Comparison) -> str:
-    methods = join_words([method.label for method in comparison.methods])
+    methods = join_labels([method.label for method in comparison.methods])
     if len(comparison.methods) > 4:
         methods = f"{len(comparison.methods)} methods"
     workers = sorted({int(run.summary.get("workers", 1)) for run in comparison.runs})

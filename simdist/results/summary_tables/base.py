@@ -191,8 +191,12 @@ def choose_common_unit(
 
 
 def format_short(value: float) -> str:
-    """Format a number to three significant digits, or as an integer from 1,000 up."""
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
+    """Format a number to three significant digits, or as an integer from 1,000 up.
+
+    >>> format_short(12.34), format_short(999.7)
+    ('12.3', '1,000')
+    """
+    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
 
 
 def number_text(value: Any) -> str:

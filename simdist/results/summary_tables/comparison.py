@@ -11,7 +11,7 @@ import numpy as np
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.grouping import format_hyperparameters
-from simdist.results.compare.labels import join_words, rate_label
+from simdist.results.compare.labels import join_labels, quote_label, rate_label
 from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Verdict, rank_methods
@@ -32,6 +32,7 @@ from simdist.results.summary_tables.base import (
     seconds_text,
     size_text,
 )
+from simdist.results.summary_tables.privacy import add_epsilon_column
 
 Row = list[Cell | str]
 STEP_NOTE = "The step time of a script is the mean over whole periods of its traffic, without its setup and teardown."
@@ -43,10 +44,11 @@ def describe_one_site(comparison: Comparison) -> str:
         return ""
     seconds = geomean_cell(mean_interval([math.log(alone.seconds)]), TIME_SCALES).text
     rates = comparison.timings.common
-    text = f"{alone.method} on one site alone reaches the target in {seconds}, so {alone.describe_gain(rates)}"
+    name = quote_label(alone.method)
+    text = f"{name} on one site alone reaches the target in {seconds}, so {alone.describe_gain(rates)}"
     missed = [label for label, seeds in comparison.log_times.items() if any(x[0] == math.inf for x in seeds.values())]
     if missed and alone.pays_from != rates[0]:
-        text += f" (not counting {join_words(missed, limit=2)}, which might reach it with more steps)"
+        text += f" (not counting {join_labels(missed, limit=2)}, which might reach it with more steps)"
     return text
 
 
@@ -142,10 +144,10 @@ def _describe_significance(verdict: Verdict, well_tuned: bool) -> str:
         # the interval covers seed variance, but not the chance that other hyperparameters are better
         return f"yes, {'' if well_tuned else 'for these settings, '}{verdict.lead.count} seeds"
     if not verdict.behind:
-        others = verdict.tied[0] if len(verdict.tied) == 1 else f"{len(verdict.tied)} others"
+        others = quote_label(verdict.tied[0]) if len(verdict.tied) == 1 else f"{len(verdict.tied)} others"
         return f"no, {others} may be as good"
-    behind = join_words(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
-    return f"no, {join_words(verdict.tied, 'or')} may be as good; ahead of {behind}"
+    behind = join_labels(verdict.behind) if len(verdict.behind) < 4 else f"the {len(verdict.behind)} others"
+    return f"no, {join_labels(verdict.tied, 'or')} may be as good; ahead of {behind}"
 
 
 # --- results by method ---------------------------------------------------------------------------------------------
@@ -188,7 +190,7 @@ def method_table(comparison: Comparison) -> Table:
                 )
             row.append(to_target_cell(method, [*comparison.log_bytes[method.label].values()], SIZE_SCALES))
         rows.append(row)
-    return Table("methods", "Methods", header, rows)
+    return add_epsilon_column(Table("methods", "Methods", header, rows), [method.runs for method in comparison.shown])
 
 
 def _seeds_cell(method: Method) -> Cell:

@@ -7,10 +7,12 @@ from collections.abc import Sequence
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
+from simdist.results.compare.privacy import describe_privacy
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
 from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, choose_common_unit, format_short, mean_cell
 from simdist.results.summary_tables.comparison import describe_one_site
+from simdist.results.summary_tables.privacy import build_epsilon_cells
 
 
 def paper_table(comparison: Comparison) -> str:
@@ -32,6 +34,8 @@ def paper_table(comparison: Comparison) -> str:
         ),
     ]
     caption = f"Final {comparison.final_kind} loss, {unit} sent per step by all workers"
+    if epsilons := build_epsilon_cells([method.runs for method in shown]):
+        columns.append((("", "ε"), [cell.text for cell in epsilons], None))
     first_time = len(columns)
     if target.exists:
         logs = [[*comparison.log_times[method.label].values()] for method in shown]
@@ -54,9 +58,9 @@ def paper_table(comparison: Comparison) -> str:
         caption += f" ({comparison.origin})"
     if seeds > 1:
         caption += f"; means over {seeds} seeds, ± their 95 % interval"
-    bold = [
-        [bool(best and best.behind and method.label not in best.behind) for _, _, best in columns] for method in shown
-    ]
+    if epsilons:
+        caption += f". Privacy: {describe_privacy(comparison.shown_runs)}"
+    bold = [[_is_best(one.label, texts[row], best) for _, texts, best in columns] for row, one in enumerate(shown)]
     if alone := describe_one_site(comparison):
         caption += f". {alone}"
     if any(map(any, bold)):
@@ -72,6 +76,13 @@ def paper_table(comparison: Comparison) -> str:
         )
     head = _format_head([titles for titles, _, _ in columns], first_time)
     return format_latex_table("paper", f"{caption}.", len(columns), head, body, compact=True)
+
+
+def _is_best(label: str, text: str, verdict: Verdict | None) -> bool:
+    """Return whether a cell is bold. A method without a value may not be significantly worse, but is never the best."""
+    if verdict is None or not verdict.behind or text in ("–", "diverged"):
+        return False
+    return label in (verdict.leader, *verdict.tied)
 
 
 def _format_head(titles: Sequence[tuple[str, str]], first_time: int) -> list[str]:

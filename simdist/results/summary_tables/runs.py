@@ -11,6 +11,7 @@ from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
 from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
 from simdist.results.summary_tables.base import Cell, Table, number_text, seconds_text, size_text
+from simdist.results.summary_tables.privacy import add_epsilon_column
 
 #: step time breakdown; hidden communication is included in the compute time
 SPLIT = ("compute_seconds", "hidden_comm_seconds", "exposed_comm_seconds")
@@ -28,7 +29,9 @@ def run_table(comparison: Comparison) -> Table:
     note = BUBBLES_NOTE if has_pipeline(comparison.runs) else ""
     table = Table("runs", "All runs", header, [_row(comparison, run) for run in comparison.runs], note)
     # Budgets are timed in their own table, and never before their last step.
-    return table.select_columns(header[: header.index("exposed traffic") + 1]) if comparison.budgeted else table
+    if comparison.budgeted:
+        table = table.select_columns(header[: header.index("exposed traffic") + 1])
+    return add_epsilon_column(table, [[run] for run in comparison.runs])
 
 
 def _row(comparison: Comparison, run: Run) -> list[Cell | str]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import group_by_reason, join_labels, list_labels, rate_label
 from simdist.results.formats.csv_writer import write_csv
 from simdist.results.formats.markdown import escape_markdown, format_markdown_table
 from simdist.results.summary_tables.base import Table
@@ -87,6 +87,13 @@ class UtilizationTable:
     without_compression_time: Sequence[str] = ()
     unit: str = "examples"
 
+    def describe_omissions(self) -> list[str]:
+        """Return one sentence, without its period, for each reason why runs are left out."""
+        return [
+            f"{join_labels(labels)} {'is' if len(labels) == 1 else 'are'} not in the table of bandwidths: {reason}"
+            for reason, labels in group_by_reason(self.left_out).items()
+        ]
+
     def tables(self) -> list[Table]:
         """Return the required-bandwidth tables and, if the runs are comparable, the throughput table."""
         if not self.rows:
@@ -156,7 +163,7 @@ class UtilizationTable:
     def _footnotes(self) -> str:
         """Return footnotes that explain the cells showing ``never``, ``varies`` or a speed factor, and estimates."""
         own = [row.label for row in self.rows if row.over == "speed"]
-        other = [f"×: a multiple of the configured link rates: {', '.join(own)}"] if own else []
+        other = [f"×: a multiple of the configured link rates: {list_labels(own)}"] if own else []
         other += [
             f"varies, {row.label}: link rates change over time; utilization is "
             f"{row.model_seconds / row.own_network_seconds:.1%}"

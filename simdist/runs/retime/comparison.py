@@ -13,7 +13,7 @@ import numpy as np
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.labels import join_words
+from simdist.results.compare.labels import join_labels
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Retiming, Run, get_bandwidth
@@ -67,7 +67,7 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
         except SimdistError as error:
             reasons.setdefault(str(error).partition(";")[0], []).append(label)
     notes = [
-        f"One site alone is not shown for {join_words(labels, limit=3)}: {why}." for why, labels in reasons.items()
+        f"One site alone is not shown for {join_labels(labels, limit=3)}: {why}." for why, labels in reasons.items()
     ]
     if not (alone or notes):
         notes = ["One site alone is not shown: no synchronous method without compression reaches the target."]
@@ -100,7 +100,7 @@ def _check_window(comparison: Comparison) -> list[str]:
                 ):
                     limited.append(label)
     note = (
-        f"At the highest bandwidth, the TCP window limits {join_words(limited)}. For tuned connections, plan again "
+        f"At the highest bandwidth, the TCP window limits {join_labels(limited)}. For tuned connections, plan again "
         "with --set network.window=1GB."
     )
     return [note] if limited else []
