@@ -8,6 +8,9 @@ from typing import Any
 
 from simdist.api.results import Run, Study
 from simdist.errors import InputError
+from simdist.results.figures.print_width import (
+    parse_figure_width,
+)
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
 from simdist.runs.retime.comparison import build_comparison
@@ -52,6 +55,7 @@ def report(
     target: float | str | None = None,
     by: Sequence[str] | None = None,
     settings: Mapping[str, Any] | None = None,
+    figure_width: float | str | None = None,
 ) -> Path:
     """Write a self-contained HTML report that compares runs, and return its path.
 
@@ -63,16 +67,18 @@ def report(
             and tuned hyperparameters.
         settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each
             method needs to keep its devices busy.
+        figure_width: the printed width of the figures: ``"column"``, inches, or a length such as ``"84mm"``.
 
     Raises:
         InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.
     """
     from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 
+    inches = parse_figure_width(figure_width, "figure_width")
     folders = _run_folders(runs)
     comparison = build_comparison(folders, target, by)
     folder = choose_report_folder(folders, None if out is None else Path(out))
-    return write_report(comparison, folder, tabulate_method_utilization(comparison, settings))
+    return write_report(comparison, folder, tabulate_method_utilization(comparison, settings), inches)
 
 
 def _run_folders(runs: Run | Study | str | Path | Sequence[str | Path]) -> list[Path]:

@@ -14,6 +14,9 @@ from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import list_labels, quote_label
+from simdist.results.figures.print_width import (
+    parse_figure_width,
+)
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import (
@@ -52,6 +55,7 @@ def report_command(
     *,
     verbose: bool = False,
     trusted: Any = (),
+    figure_width: str | None = None,
 ) -> dict[str, Any]:
     """Write the report, print its summary, and return the data of all its tables.
 
@@ -67,17 +71,19 @@ def report_command(
         chosen: comma-separated names of the tables to print instead of the summary, or ``all``.
         verbose: whether to print the detailed tables after the summary.
         trusted: see :func:`simdist.runs.retime.comparison.build_comparison`.
+        figure_width: the printed width of the figures, such as ``column`` or ``84mm``.
 
     Raises:
         InputError: if a path has no runs, a table is unknown, or the output cannot be written safely.
     """
+    inches = parse_figure_width(figure_width, "--figure-width")
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
     comparison = build_comparison(paths, target, by, trusted)
     folder = choose_report_folder(paths, out)
     utilization = tabulate_method_utilization(comparison, parse_set(changes))
     all_tables = build_tables(comparison, utilization)
     selected = None if chosen is None else _select_tables(all_tables, chosen)
-    page = write_report(comparison, folder, utilization)
+    page = write_report(comparison, folder, utilization, inches)
     if csv is not None:
         _write_csv(all_tables, csv)
     if latex:

@@ -63,14 +63,15 @@ def test_every_mixture_is_reported_as_what_it_is(
     ended: Ended, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endings: tuple[str, ...]
 ) -> None:
     # figures are made, but writing them takes ten times as long; those of all endings are laid out, too
+    urls = {"svg": "", "pdf": ""}
     if len(endings) <= 2:
-        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: "")
+        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: urls)
     else:
-        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: drawn.figure.draw_without_rendering() or "")
+        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: drawn.figure.draw_without_rendering() or urls)
     for at, ending in enumerate(endings):
         ended(f"method{at}", ending)
     comparison = compare([tmp_path])
-    text = report([tmp_path]).read_text()
+    text = report([tmp_path]).read_text().replace(reports._pack_plotly(), "")
     assert not re.search(r"\b(nan|inf|None)\b", text)
     final = {
         at: run.steps["val_loss" if comparison.target.kind == "validation" else "train_loss"][-1]

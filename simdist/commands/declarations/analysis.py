@@ -168,6 +168,9 @@ def report(
     ] = None,
     verbose: VERBOSE = False,
     as_json: JSON = False,
+    figure_width: Annotated[
+        str | None, typer.Option("--figure-width", metavar="W", help="Size figures for a paper: column, 5.5in, 84mm.")
+    ] = None,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
@@ -182,7 +185,19 @@ def report(
             f"got both {'--latex' if latex else '--table'} and --json; expected only one (--json includes all tables)"
         )
     with open_all_results(paths, out, print_notice) as (folders, shown):
-        return report_command(folders, out, changes or [], shown, target, group_by, csv, latex, table, verbose=verbose)
+        return report_command(
+            folders,
+            out,
+            changes or [],
+            shown,
+            target,
+            group_by,
+            csv,
+            latex,
+            table,
+            verbose=verbose,
+            figure_width=figure_width,
+        )
 
 
 @app.command(epilog=example("simdist compare runs/first runs/second"))

@@ -132,7 +132,16 @@ def find_best_losses(steps: StepColumns, seconds: Column, kind: LossKind) -> Col
     return np.where(ended > 0, best, np.nan)
 
 
-def list_budget_caveats(runs: Sequence[Run], target: Target) -> list[str]:
+def describe_missed_budgets(runs: Sequence[Run], target: Target) -> list[str]:
+    """Return a caveat if the largest budget of any merged run ends before the target."""
+    ended = [run for run in runs if run.budgets and run.finished and target.exists]
+    missed = [run for run in ended if time_to_loss(run.steps, target.loss, target.curve) is None]
+    labels = list_labels(dict.fromkeys(str(run.scenario.get("label")) for run in missed))
+    advice = "With more tokens they might reach it first; add a larger budget or raise --target."
+    return [f"Out of budgets before the target: {labels}. {advice}"] if missed else []
+
+
+def list_budget_caveats(runs: Sequence[Run]) -> list[str]:
     """Return caveats on how the merged runs among ``runs`` are compared."""
     if not (merged := [run for run in runs if run.budgets]):
         return []
@@ -142,13 +151,6 @@ def list_budget_caveats(runs: Sequence[Run], target: Target) -> list[str]:
             "and all budgets use the same hyperparameters."
         )
     ]
-    missed = [run for run in merged if run.finished and time_to_loss(run.steps, target.loss, target.curve) is None]
-    if target.exists and missed:
-        labels = dict.fromkeys(str(run.scenario.get("label")) for run in missed)
-        caveats.append(
-            f"Out of budgets before the target: {list_labels(labels)}. With more tokens they might reach it first; add a "
-            "larger budget or raise --target."
-        )
     planned = {file: len(read_yaml(file)["budgets"]) for file in {*map(get_study_file, merged)}}
     partial = dict.fromkeys(
         f"{quote_label(str(run.scenario.get('label')))} (up to {run.scenario['steps'] if run.finished else 0:,} steps)"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -15,6 +15,7 @@ import numpy as np
 from simdist.results.compare.budgets import merge_budgets
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import (
+    USER_TARGET_RULE,
     LossKind,
     Target,
     choose_target,
@@ -24,8 +25,8 @@ from simdist.results.compare.loss_metrics import (
 )
 from simdist.results.compare.methods import Method, find_lower_target, group_methods
 from simdist.results.compare.metric_targets import parse_target
-from simdist.results.compare.one_site import OneSiteReference, OneSiteTimes, find_reference
-from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.one_site import OneSiteReference, OneSiteTimes, explain_missing_reference, find_reference
+from simdist.results.compare.ranking import Ranking, Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
     Timings,
@@ -35,7 +36,7 @@ from simdist.results.compare.timings import (
     merge_repeated_runs,
 )
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
-from simdist.results.compare.warnings import list_caveats, list_warnings
+from simdist.results.compare.warnings import describe_revisions, list_caveats, list_target_caveats, list_warnings
 from simdist.results.imported_losses import describe_origin
 from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished
 from simdist.results.io.schemas import Column
@@ -45,6 +46,11 @@ from simdist.results.io.tuning_file import TuningRecord, read_tunings
 MAX_SHOWN_METHODS = 10
 #: network name used when the runs have no bandwidth in common
 OWN_NETWORK = "own network"
+#: cached properties that comparisons at different targets share
+_INDEPENDENT_OF_TARGET = (
+    "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks", "traffic",
+    "well_tuned",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,6 +69,7 @@ class Comparison:
         baseline: the first method; None if it is not shown, or if the settings of a single method are compared.
         notes: caveats from simulations that were made for the comparison.
         alone: the times on one site of the methods whose losses would be the same there.
+        one_site_obstacles: why other methods could not be planned on one site; None if no such plan is needed.
     """
 
     runs: Sequence[Run]
@@ -75,6 +82,21 @@ class Comparison:
     baseline: Method | None = None
     notes: Sequence[str] = ()
     alone: Mapping[str, OneSiteTimes] = field(default_factory=dict)
+    one_site_obstacles: Mapping[str, str] | None = None
+
+    def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
+        """Yield the comparison at each of ``losses``, which are values of the target's curve.
+
+        This equals replacing the target, but times and ranks the methods at all losses in one pass.
+        """
+        times = self._measure_log_times(losses)
+        ranking = rank_methods(times, self.final_losses)
+        shared = {name: getattr(self, name) for name in _INDEPENDENT_OF_TARGET}
+        for row, loss in enumerate(losses):
+            rule = self.target.rule if loss == self.target.loss else USER_TARGET_RULE
+            other = replace(self, target=replace(self.target, loss=loss, rule=rule))
+            vars(other).update(shared, network_log_times=_select(times, row), time_ranking=ranking.select_row(row))
+            yield other
 
     def notices(self, beside: Path | None = None) -> list[str]:
         """Return warnings about runs that are not comparable with the others.
@@ -88,12 +110,29 @@ class Comparison:
     @cached_property
     def cautions(self) -> list[str]:
         """Caveats on the differences between methods, such as too few seeds."""
-        return [*list_caveats(self.methods, self.shown, self.target, self.tunings), *self.notes]
+        caveats = list_caveats(self.methods, self.shown, self.target, self.tunings)
+        return [*caveats, *self.notes, *self._list_one_site_caveats()]
+
+    @cached_property
+    def target_cautions(self) -> list[str]:
+        """Those :attr:`cautions` that depend on the target's value."""
+        return [*list_target_caveats(self.shown, self.target), *self._list_one_site_caveats()]
+
+    def _list_one_site_caveats(self) -> list[str]:
+        if self.one_site_obstacles is None:
+            return []
+        obstacles = {label: why for label, why in self.one_site_obstacles.items() if label in self.reaching}
+        return explain_missing_reference(obstacles, self.one_site is not None)
+
+    @cached_property
+    def mixes_revisions(self) -> bool:
+        """Whether the runs come from simdist versions that compute different losses."""
+        return bool(describe_revisions(self.runs))
 
     @cached_property
     def one_site(self) -> OneSiteReference | None:
         """The fastest way to the target loss without the slow links, if one is known."""
-        return find_reference(self.shown, self.alone, self.timings, self.target)
+        return find_reference(self.shown, self.alone, self.timings.common, self.target, self.mean_log_times)
 
     @cached_property
     def well_tuned(self) -> bool:
@@ -119,9 +158,13 @@ class Comparison:
 
         If there is no such bandwidth, a single entry holds each run on the network it was trained with.
         """
-        return {
-            rate_label(rate): self.timings.at_bandwidth(rate) for rate in self.timings.common
-        } or self.panel_networks
+        return dict(self.timed_networks)
+
+    @cached_property
+    def timed_networks(self) -> Sequence[tuple[str, Mapping[Run, StepColumns]]]:
+        """The items of :attr:`networks`, including bandwidths so close that their names are equal."""
+        timed = [(rate_label(rate), self.timings.at_bandwidth(rate)) for rate in self.timings.common]
+        return timed or [*self.panel_networks.items()]
 
     @property
     def shown_runs(self) -> list[Run]:
@@ -217,7 +260,32 @@ class Comparison:
     @cached_property
     def log_times(self) -> dict[str, dict[int, Column]]:
         """Method -> seed -> log simulated seconds to reach the target loss, with one value per figure panel."""
-        return self.log_times_to(self.target)
+        panels = {rate_label(rate): self.timings.common.index(rate) for rate in self.timings.panel_bandwidths()}
+        return _select(self.network_log_times, [*panels.values()] or [0])
+
+    @cached_property
+    def network_log_times(self) -> dict[str, dict[int, Column]]:
+        """Method -> seed -> log simulated seconds to the target loss on each of :attr:`timed_networks`."""
+        return _select(self._measure_log_times([self.target.loss]), 0)
+
+    @cached_property
+    def mean_log_times(self) -> dict[str, Column]:
+        """The means of :attr:`network_log_times` over seeds; infinite if a seed misses the target."""
+        return {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in self.network_log_times.items()}
+
+    @cached_property
+    def reaching(self) -> list[str]:
+        """The methods that reach the target with every seed."""
+        return [label for label, logs in self.mean_log_times.items() if np.isfinite(logs).all()]
+
+    @cached_property
+    def time_ranking(self) -> Ranking:
+        """The ranking by time to the target loss on each of :attr:`timed_networks`."""
+        return rank_methods(self.network_log_times, self.final_losses)
+
+    def _measure_log_times(self, losses: Sequence[float]) -> dict[str, dict[int, Column]]:
+        tables = [steps for _, steps in self.timed_networks]
+        return log_seconds_to_targets(self.shown, np.array(losses), tables, self.target.curve)
 
     def log_times_to(self, target: Target) -> dict[str, dict[int, Column]]:
         """Return method -> seed -> log simulated seconds to reach the loss ``target`` (infinity if never).
@@ -227,7 +295,7 @@ class Comparison:
         times = log_seconds_to_targets(
             self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.curve
         )
-        return {label: {seed: logs[0] for seed, logs in by_seed.items()} for label, by_seed in times.items()}
+        return _select(times, 0)
 
     @cached_property
     def log_bytes(self) -> dict[str, dict[int, float]]:
@@ -265,6 +333,10 @@ class Comparison:
                 }
                 for method in self.shown
             }
+
+
+def _select(times: Mapping[str, Mapping[int, Column]], index: int | list[int]) -> dict[str, dict[int, Column]]:
+    return {label: {seed: logs[index] for seed, logs in by_seed.items()} for label, by_seed in times.items()}
 
 
 def compare(

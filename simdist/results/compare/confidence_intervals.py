@@ -52,6 +52,8 @@ def mean_interval(values: Sequence[float]) -> Interval[float]:
     """
     if not len(values):
         return Interval(math.nan, math.nan, 0)
+    if len(values) == 1:  # the page formats thousands of these
+        return Interval(float(values[0]), math.nan, 1)
     result = mean_over_seeds(np.asarray(values, dtype=np.float64))
     return Interval(float(result.mean), float(result.half_width), result.count)
 

@@ -9,10 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from simdist.results.compare.labels import rate_label
+from simdist.results.compare.labels import group_by_reason, join_labels, rate_label
 from simdist.results.compare.loss_metrics import Target, value_at_targets
 from simdist.results.compare.methods import Method
-from simdist.results.compare.timings import Timings, log_seconds_to_targets
 from simdist.results.io.schemas import Column
 
 
@@ -52,9 +51,17 @@ class OneSiteReference(NamedTuple):
 
 
 def find_reference(
-    methods: Sequence[Method], alone: Mapping[str, OneSiteTimes], timings: Timings, target: Target
+    methods: Sequence[Method],
+    alone: Mapping[str, OneSiteTimes],
+    rates: Sequence[float],
+    target: Target,
+    logs: Mapping[str, Column],
 ) -> OneSiteReference | None:
-    """Return the fastest of the methods in ``alone`` that reach the target with every seed, or None if none does."""
+    """Return the fastest of the methods in ``alone`` that reach the target with every seed, or None if none does.
+
+    Args:
+        logs: each method's mean log seconds to the target across sites, at the bandwidths ``rates``.
+    """
     goal, seconds = np.array([target.loss]), {}
     for method in (method for method in methods if method.label in alone):
         by_seed = [value_at_targets(run.steps, alone[method.label].seconds, goal, target.curve) for run in method.runs]
@@ -63,11 +70,22 @@ def find_reference(
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)
-    distributed = [method for method in methods if method.runs[0].bottleneck_bytes_per_step != 0]
-    logs = log_seconds_to_targets(distributed, goal, [*map(timings.at_bandwidth, timings.common)], target.curve)
-    curves = [np.exp(np.mean([*by_seed.values()], axis=0)[0]) for by_seed in logs.values()]
-    rate = min((find_break_even(timings.common, curve, seconds[best]) for curve in curves), default=math.inf)
+    curves = [np.exp(logs[method.label]) for method in methods if method.runs[0].bottleneck_bytes_per_step != 0]
+    rate = min((find_break_even(rates, curve, seconds[best]) for curve in curves), default=math.inf)
     return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
+
+
+def explain_missing_reference(obstacles: Mapping[str, str], has_reference: bool) -> list[str]:
+    """Return caveats on one site alone, given why methods that reach the target could not be planned there."""
+    notes = [
+        f"One site alone is not shown for {join_labels(labels, limit=3)}: {why}."
+        for why, labels in group_by_reason(obstacles).items()
+    ]
+    if not (has_reference or notes):
+        notes = ["One site alone is not shown: no synchronous method without compression reaches the target."]
+    if notes:
+        notes[-1] += " It may be faster; add a run on one site with the same global batch."
+    return notes
 
 
 def find_break_even(rates: Sequence[float], seconds: Column, limit: float) -> float:

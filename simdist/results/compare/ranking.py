@@ -71,6 +71,11 @@ class Ranking:
         """Mask [...] of the grid points at which one method is significantly better than all others."""
         return (self.leader >= 0) & ~self.tied.any(axis=0)
 
+    def select_row(self, row: int) -> Ranking:
+        """Return the ranking at one index of the grid's first axis."""
+        lead = Interval(self.lead.mean[row], self.lead.half_width[row], self.lead.count)
+        return Ranking(self.names, self.leader[row], self.runner_up[row], lead, self.tied[:, row])
+
     def at(self, *place: int) -> Verdict | None:
         """Return the verdict at one grid point, or None if no method has a finite mean there."""
         if self.leader[place] < 0:

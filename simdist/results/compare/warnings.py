@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from simdist.machine.numerics_fingerprint import FINGERPRINT_TITLES
-from simdist.results.compare.budgets import list_budget_caveats
+from simdist.results.compare.budgets import describe_missed_budgets, list_budget_caveats
 from simdist.results.compare.labels import list_labels
 from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
 from simdist.results.compare.methods import Method
@@ -175,9 +175,8 @@ def list_caveats(
         shown: the methods whose time to the target is reported.
         tunings: the tuning results from which the methods' hyperparameters were chosen.
     """
-    scripts = any(method.runs[0].launched or method.runs[0].imported for method in shown)
-    caveats = _list_script_caveats(shown, target) if scripts else []
-    caveats += list_budget_caveats([run for method in shown for run in method.runs], target)
+    caveats = _list_script_caveats(shown, target) if _has_external_losses(shown) else []
+    caveats += list_budget_caveats([run for method in shown for run in method.runs])
     caveats += list_privacy_caveats(shown)
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
@@ -188,8 +187,26 @@ def list_caveats(
         )
     if open_ends := [f"{method.label} ({', '.join(method.grid_edges)})" for method in methods if method.grid_edges]:
         caveats.append(f"Tuned to the edge of the grid, so a better value may lie outside it: {'; '.join(open_ends)}.")
+    if len(shown) > 1 and not all(method.lacks_loss(target.kind) for method in shown):
+        seeds = {method.label: len(method.runs) for method in shown}
+        if single := [label for label, count in seeds.items() if count == 1]:
+            which = "each method" if len(single) == len(seeds) else list_labels(single)
+            caveats.append(f"One seed of {which}: differences are not tested for significance.")
+    caveats += list_target_caveats(shown, target)
+    if chosen := [method.label for method in methods if _tuned_on_reported_seeds(method)]:
+        caveats.append(
+            f"Settings were chosen on the reported seeds ({list_labels(chosen)}), which favors the most-tuned methods; "
+            "simdist tune uses separate seeds."
+        )
+    return caveats
+
+
+def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:
+    """Return those of :func:`list_caveats` that depend on the target's value."""
+    caveats = describe_missed_budgets([run for method in shown for run in method.runs], target)
     if early := [method.label for method in shown if _starts_below_target(method, target)]:
-        first, remedy = "first evaluation", "log losses more often" if scripts else "evaluation.every"
+        first = "first evaluation"
+        remedy = "log losses more often" if _has_external_losses(shown) else "evaluation.every"
         if any(method.runs[0].budgets for method in shown):
             first, remedy = "smallest budget", "add a smaller budget"
         side, verb = ("Above", "raise") if target.metric and target.metric.sign < 0 else ("Below", "lower")
@@ -197,23 +214,18 @@ def list_caveats(
             f"{side} the target {target.text} at the {first}: {list_labels(early)}. Their times are "
             f"upper bounds; {verb} the target or {remedy}."
         )
-    if len(shown) > 1 and not all(method.lacks_loss(target.kind) for method in shown):
-        seeds = {method.label: len(method.runs) for method in shown}
-        if single := [label for label, count in seeds.items() if count == 1]:
-            which = "each method" if len(single) == len(seeds) else list_labels(single)
-            caveats.append(f"One seed of {which}: differences are not tested for significance.")
-        if decaying := _reached_during_decay([one for one in shown if not one.runs[0].budgets], target).values():
-            when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
-            caveats.append(
-                f"The target is reached during learning-rate decay (after {when} of training); schedules that end "
-                "there could rank the methods differently."
-            )
-    if chosen := [method.label for method in methods if _tuned_on_reported_seeds(method)]:
+    decaying = _reached_during_decay([one for one in shown if not one.runs[0].budgets], target).values()
+    if len(shown) > 1 and decaying:
+        when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
         caveats.append(
-            f"Settings were chosen on the reported seeds ({list_labels(chosen)}), which favors the most-tuned methods; "
-            "simdist tune uses separate seeds."
+            f"The target is reached during learning-rate decay (after {when} of training); schedules that end "
+            "there could rank the methods differently."
         )
     return caveats
+
+
+def _has_external_losses(shown: Sequence[Method]) -> bool:
+    return any(method.runs[0].launched or method.runs[0].imported for method in shown)
 
 
 def _list_script_caveats(shown: Sequence[Method], target: Target) -> list[str]:

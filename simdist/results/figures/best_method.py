@@ -18,6 +18,9 @@ from matplotlib.patches import Patch
 from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.ranking import Ranking
+from simdist.results.figures.print_width import (
+    estimate_text_share,
+)
 from simdist.results.figures.style import (
     GRAY,
     LINE_STYLES,
@@ -107,7 +110,7 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
             bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GRAY, "linewidth": 0.7}
             axes.barh(row, span.high - span.low, left=span.low, height=0.8, **bar_style)
             text = span.method or "no clear winner"
-            if len(text) * 0.0145 <= math.log(span.high / span.low) / math.log(right / left):
+            if estimate_text_share(text) <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
@@ -135,8 +138,8 @@ def _label_region(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
     """Write a method's name in its region of the plot, at the point farthest from the border, if the name fits."""
     from scipy.ndimage import binary_erosion, distance_transform_edt
 
-    # a character is about 1/70 of the axes' width, and a text line 1/16 of their height
-    size = math.ceil(where.shape[0] / 16), math.ceil(len(name) * 0.0145 * where.shape[1])
+    # a text line is about 1/16 of the axes' height
+    size = math.ceil(where.shape[0] / 16), math.ceil(estimate_text_share(name) * where.shape[1])
     clearance = distance_transform_edt(np.pad(where, 1))[1:-1, 1:-1] * binary_erosion(where, np.ones(size))
     if clearance.any():
         best = np.argwhere(clearance >= 0.95 * clearance.max())  # take the middle of an elongated region

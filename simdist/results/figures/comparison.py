@@ -31,6 +31,10 @@ from simdist.results.figures.loss import (
 from simdist.results.figures.loss_in_time import draw_loss_in_time
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
+from simdist.results.figures.print_width import (
+    drawing_for_width,
+    fit_to_width,
+)
 from simdist.results.figures.rank_sweep import (
     collect_nu,
     find_rank_sweep,
@@ -60,19 +64,25 @@ _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
 
 
-def draw_all(comparison: Comparison, used: UtilizationTable | None = None) -> list[ReportFigure]:
+def draw_all(
+    comparison: Comparison, used: UtilizationTable | None = None, width: float | None = None
+) -> list[ReportFigure]:
     """Draw every report figure for which there is data, and give a reason for each omitted one.
 
     Args:
         used: the methods' compute utilization by bandwidth, if computed.
+        width: the width in inches at which the figures will be printed; by default they suit a screen.
     """
-    *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
-    timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
-    compared += _metrics_vs_steps(comparison)
-    figures = [*timelines, *draw_loss_in_time(comparison), *compared, _utilization(comparison, used), nu, drift]
+    with drawing_for_width(width):
+        *compared, nu, drift = [draw(comparison) for draw in FIGURE_BUILDERS.values()]
+        timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
+        compared += _metrics_vs_steps(comparison)
+        figures = [*timelines, *draw_loss_in_time(comparison), *compared, _utilization(comparison, used), nu, drift]
     for drawn in figures:
         if drawn.figure is not None:
             add_footnote(drawn.figure.axes[0], comparison.origin)
+            if width is not None:
+                fit_to_width(drawn.figure, width)
     return figures
 
 

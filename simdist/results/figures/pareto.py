@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
 import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import FuncFormatter, MaxNLocator
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval
@@ -14,6 +18,7 @@ from simdist.results.figures.style import (
     GRAY,
     add_line_legend,
     assign_styles,
+    choose_run_time_unit,
     loss_label,
     new_figure,
     plain_number,
@@ -30,16 +35,16 @@ def plot_pareto(comparison: Comparison) -> Figure:
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
     totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.shown_runs}
     shares = slow_link_shares(comparison, comparison.shown_runs)
-    costs = {"Slow-link bytes,\nall workers": {run: totals[run] * shares[run] for run in shares}} if shares else {}
+    costs = {"Slow-link bytes, all workers": {run: totals[run] * shares[run] for run in shares}} if shares else {}
     if not (shares and np.allclose([*shares.values()], 1)):
-        costs["Total bytes,\nall workers"] = totals
+        costs["Total bytes, all workers"] = totals
     byte_panels = len(costs)
     for title, tables in ends.items():
         where = "as configured" if title == OWN_NETWORK else f"at {title}"
-        costs[f"Simulated seconds\n{where}"] = {
-            run: float(steps["simulated_seconds"][-1]) for run, steps in tables.items()
-        }
-    figure, panels = new_figure(3.7, len(costs))
+        seconds = {run: float(steps["simulated_seconds"][-1]) for run, steps in tables.items()}
+        scale, unit = choose_run_time_unit(min(seconds.values()))
+        costs[f"Simulated {unit} {where}"] = {run: value / scale for run, value in seconds.items()}
+    figure, panels = _arrange_panels(byte_panels, len(ends))
     styles = assign_styles(comparison)
     losses: dict[str, Interval[float]] = {
         label: mean_interval([*values.values()])
@@ -58,19 +63,38 @@ def plot_pareto(comparison: Comparison) -> Figure:
             axes.errorbar(x, loss.mean, yerr=half, capsize=3, elinewidth=1.2, label=label, gid="point", **look)
         front = _front([(x, loss.mean) for x, loss in points.values()])
         axes.plot(*zip(*front, strict=True), color=GRAY, linewidth=1.0, drawstyle="steps-post", zorder=1, gid="front")
-        every = [x for x, _ in points.values()]
-        margin = (max(every) / min(every)) ** 0.1 if max(every) > min(every) > 0 else 2.0
-        low, high = min(every) / margin, max(every) * margin
-        axes.set_xscale("log")
-        axes.set_xlim(low, high)
-        set_log_ticks(
-            axes.xaxis, low, high, size_label if at < byte_panels else plain_number, most=2 if len(costs) > 3 else 3
-        )
-        axes.tick_params(axis="x", labelsize=8.5)
-        axes.set_xlabel(f"{title}\n(log scale)", fontsize=9)
-    panels[0].set_ylabel(f"Final {loss_label(comparison.runs, comparison.final_kind).lower()}")
+        _set_cost_axis(axes, title, [x for x, _ in points.values()], size_label if at < byte_panels else plain_number)
+    figure.supylabel(f"Final {loss_label(comparison.runs, comparison.final_kind).lower()}", fontsize=10)
     add_line_legend(figure, {label: styles[label] for label in losses})
     return figure
+
+
+def _arrange_panels(byte_panels: int, time_panels: int) -> tuple[Figure, list[Axes]]:
+    """Return a figure with at most two panels per row: bytes above times, if there are more."""
+    figure, panels = new_figure(3.7, 2)
+    if byte_panels + time_panels > 2:
+        figure.clear()
+        figure.set_figheight(5.2)
+        rows = [["bytes 1", f"bytes {byte_panels}"], ["time 1", f"time {time_panels}"]]
+        panels = [*figure.subplot_mosaic(cast("Any", rows), sharey=True).values()]
+    return figure, panels
+
+
+def _set_cost_axis(axes: Axes, title: str, costs: Sequence[float], text: Callable[[float], str]) -> None:
+    """Give the x-axis round ticks; it is logarithmic only if the costs differ more than fourfold."""
+    low, high = min(costs), max(costs)
+    if high > 4 * low:
+        margin = (high / low) ** 0.1
+        axes.set_xscale("log")
+        axes.set_xlim(low / margin, high * margin)
+        set_log_ticks(axes.xaxis, *axes.get_xlim(), text, most=4)
+        title += " (log)"
+    else:
+        margin = max(0.12 * (high - low), 0.05 * high)  # nearly equal costs should look so
+        axes.set_xlim(low - margin, high + margin)
+        axes.xaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: text(value)))
+    axes.set_xlabel(title, fontsize=9)
 
 
 def _front(points: list[tuple[float, float]]) -> list[tuple[float, float]]:

@@ -13,6 +13,9 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch, Rectangle
 from matplotlib.ticker import FuncFormatter
 
+from simdist.results.figures.print_width import (
+    get_text_capacity,
+)
 from simdist.results.figures.style import GRAY, WIDTH, add_legend_above, new_figure, time_scale, with_style
 from simdist.results.io.pipeline_timeline import PipelineTimeline, StageSpan
 
@@ -180,7 +183,7 @@ def _label_passes(
     axes: Axes, timeline: PipelineTimeline, passes: Sequence[StageSpan], left: float, right: float
 ) -> None:
     """Write each pass's micro-batch in it or, if it is too narrow, in the idle time beside it if there is room."""
-    point = (right - left) / _AXES_POINTS
+    point = (right - left) / (_AXES_POINTS * get_text_capacity())
     backward = [span for span in passes if span.kind == "backward" and span.step == timeline.steps[0]]
     first = min((span.micro_batch for span in backward), default=1)
     for lane in {span.stage for span in passes}:

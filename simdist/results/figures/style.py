@@ -321,8 +321,8 @@ def set_log_ticks(axis: Axis, low: float, high: float, text: Callable[[float], s
             break
     ticks = ticks[:: max(1, math.ceil(len(ticks) / most))]
     if len(ticks) < 2:
-        inside = low * (high / low) ** np.linspace(0.2, 0.8, min(most, 3))
-        ticks = [float(f"{value:.{2 if high > 2 * low else 3}g}") for value in inside]
+        rounded = MaxNLocator(min(most, 4), steps=[1, 2, 5, 10]).tick_values(low, high)
+        ticks = [*{text(value): value for value in rounded if low <= value <= high}.values()]
     axis.set_major_locator(FixedLocator(ticks))
     axis.set_major_formatter(FuncFormatter(lambda value, _: text(value)))
     axis.set_minor_locator(LogLocator(subs=tuple(range(2, 10))))
@@ -340,7 +340,7 @@ def plain_number(value: float) -> str:
     >>> plain_number(0.05), plain_number(20000.0)
     ('0.05', '20,000')
     """
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
+    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
 
 
 _SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
@@ -348,7 +348,7 @@ _SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 
 def size_scale(largest: float) -> tuple[float, str]:
     """Return (bytes per unit, unit name) of the decimal unit that suits values up to ``largest`` bytes."""
-    return next(((scale, unit) for scale, unit in _SIZES if largest >= scale), (1.0, "B"))
+    return next(((scale, unit) for scale, unit in _SIZES if largest >= 0.9995 * scale), (1.0, "B"))
 
 
 def time_scale(longest: float) -> tuple[float, str]:
@@ -389,7 +389,7 @@ def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None =
     with warnings.catch_warnings():
         # characters missing from the font are drawn as boxes
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
-        figure.savefig(png, dpi=DPI, metadata={"Software": None, **(metadata or {})})
+        figure.savefig(png, dpi=max(DPI, figure.dpi), metadata={"Software": None, **(metadata or {})})
         # Reuse the PNG's layout. "none" would leave a placeholder engine, for which savefig draws the figure twice.
         figure.set_layout_engine(None)
         figure.savefig(svg, metadata={"Date": None, "Creator": "simdist", **(metadata or {})})

@@ -19,6 +19,10 @@ from simdist.results.compare.confidence_intervals import Interval, mean_over_see
 from simdist.results.compare.labels import quote_label, rate_label
 from simdist.results.compare.ranking import find_crossovers
 from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.figures.print_width import (
+    estimate_text_share,
+    get_text_capacity,
+)
 from simdist.results.figures.style import (
     ONE_SITE_LINE,
     REFERENCE_LINE,
@@ -107,6 +111,7 @@ def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
 def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[str, LineStyle]) -> None:
     """Label each bandwidth range with its fastest methods, using their plot markers where the names do not fit."""
     left, right = axes.get_xlim()
+    marker_width = MARKER_WIDTH / get_text_capacity()
     for span in found:
         shade = "#d0d0d0" if span.method else "#e6e6e6" if span.candidates else "#f6f6f6"
         place = {"ymin": 1.015, "ymax": 1.085}
@@ -118,15 +123,14 @@ def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[s
             if span.method
             else (" or ".join(map(quote_label, span.candidates)) or "no clear winner",)
         )
-        # a character is about 1/70 of the axes' width
-        text = next((text for text in texts if len(text) * 0.0145 <= width), "")
+        text = next((text for text in texts if estimate_text_share(text) <= width), "")
         middle = math.sqrt(span.low * span.high)
         look: Any = {"ha": "center", "va": "center", "fontsize": 9, "style": "normal" if span.method else "italic"}
         axes.text(middle, 1.047, text, transform=axes.get_xaxis_transform(), **look)
-        if text or len(span.candidates) * MARKER_WIDTH > width:
+        if text or len(span.candidates) * marker_width > width:
             continue
         for at, label in enumerate(label for label in span.candidates if label in styles):
-            rate = middle * (right / left) ** (MARKER_WIDTH * (at - (len(span.candidates) - 1) / 2))
+            rate = middle * (right / left) ** (marker_width * (at - (len(span.candidates) - 1) / 2))
             mark: Any = {**styles[label].keywords(), "linestyle": "none", "clip_on": False, "gid": "first"}
             axes.plot([rate], [1.047], transform=axes.get_xaxis_transform(), **mark)
 
@@ -138,10 +142,11 @@ def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Colu
         label: dict(zip(rates.tolist(), np.exp(logs.mean).tolist(), strict=True))
         for label, (rates, logs) in times.items()
     }
+    spacing = LABEL_SPACING / get_text_capacity()
     close: list[list[float]] = []
     for rate, _, _ in find_crossovers(means):
         axes.axvline(rate, zorder=0, gid="crossover", **REFERENCE_LINE)
-        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < LABEL_SPACING:
+        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < spacing:
             close[-1].append(rate)
         else:
             close.append([rate])

@@ -1,5 +1,6 @@
-"""Data for the report's interactive charts (``templates/report.js``): loss curves and the step breakdown.
+"""Data for the report's interactive charts (``templates/*.js``): times by target, loss curves and the step breakdown.
 
+Every ranking is computed here, and the page only selects one, so it cannot disagree with ``simdist report --target``.
 The static figures remain for printing and for browsers without JavaScript.
 """
 
@@ -12,14 +13,17 @@ from typing import Any
 import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.confidence_intervals import mean_over_seeds
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.methods import Method
+from simdist.results.compare.ranking import find_crossovers
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import traffic_name
 from simdist.results.figures.loss import loss_limits, mean_loss_curve
 from simdist.results.figures.style import assign_styles, loss_label
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
+from simdist.results.reporting.headline import state_winner
 from simdist.results.reporting.step_timeline import summarize_trace
 
 #: static figures that the interactive curves replace on screen
@@ -37,9 +41,39 @@ def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
     }
 
 
+def build_target_data(comparisons: Sequence[Comparison]) -> dict[str, Any]:
+    """Return JSON data for the sliders and the chart of time by bandwidth, given one comparison per target."""
+    rates, styles = comparisons[0].timings.common, assign_styles(comparisons[0])
+    return {
+        "rates": rates,
+        "styles": {label: {"color": one.color, "dashes": _svg_dashes(one.dashes)} for label, one in styles.items()},
+        "stops": [*map(_describe_stop, comparisons)],
+    }
+
+
+def _describe_stop(comparison: Comparison) -> dict[str, Any]:
+    target, alone, rates = comparison.target, comparison.one_site, comparison.timings.common
+    logs = {label: mean_over_seeds([*comparison.network_log_times[label].values()]) for label in comparison.reaching}
+    seconds = {label: np.exp(one.mean) for label, one in logs.items()}
+    by_rate = {label: dict(zip(rates, one.tolist(), strict=True)) for label, one in seconds.items() if rates}
+    return {
+        "text": target.text,
+        "goal": target.goal,
+        "loss": target.plain_loss,
+        "winners": [state_winner(comparison, at) for at in range(len(comparison.timed_networks))],
+        "lines": [
+            {"name": label, "seconds": _to_json(seconds[label]), "factor": _to_json(np.exp(one.half_width))}
+            for label, one in logs.items()
+        ],
+        "missed": [one.label for one in comparison.shown if one.label not in logs and not one.lacks_loss(target.kind)],
+        "alone": alone and {"name": alone.label, "seconds": alone.seconds},
+        "crossovers": [float(f"{rate:.2g}") for rate, _, _ in find_crossovers(by_rate)],
+    }
+
+
 def _curves(comparison: Comparison) -> dict[str, Any]:
     kind = comparison.target.kind
-    networks = comparison.networks
+    networks = comparison.timed_networks
     own = {run: run.steps for run in comparison.shown_runs}
     slow_links = {
         run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run, comparison.timings.conditions)}
@@ -52,7 +86,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
         sent, _ = mean_loss_curve(method, own, kind, lambda columns: columns["sent_bytes_total"])
         seconds = [
             mean_loss_curve(method, tables, kind, lambda columns: columns["simulated_seconds"])[0]
-            for tables in networks.values()
+            for _, tables in networks
         ]
         slow = mean_loss_curve(method, slow_links, kind, lambda columns: columns["slow_link_bytes"])[0]
         keep = np.unique(np.linspace(0, len(steps) - 1, min(MAX_POINTS, len(steps))).astype(int))
@@ -72,7 +106,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
         "loss": loss_label(comparison.runs, kind),
         "limits": loss_limits([*own.values()], kind),
         "target": comparison.target.plain_loss,
-        "networks": ["each run's own network" if name == OWN_NETWORK else name for name in networks],
+        "networks": ["each run's own network" if name == OWN_NETWORK else name for name, _ in networks],
         "lines": [line(method) for method in comparison.shown if not method.lacks_loss(kind)],
     }
 

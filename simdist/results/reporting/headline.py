@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import math
 import textwrap
+from functools import partial
 from itertools import groupby
 
-import numpy as np
-
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.confidence_intervals import mean_interval, paired_difference
+from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
 from simdist.results.compare.labels import join_labels, join_words, quote_label
-from simdist.results.compare.ranking import Verdict, rank_methods
-from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
-from simdist.results.compare.warnings import describe_revisions
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
     TIE_TOLERANCE,
@@ -43,7 +40,7 @@ def state_conclusion(comparison: Comparison) -> str:
     """
     count = len(comparison.shown)
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
-    if describe_revisions(comparison.runs):
+    if comparison.mixes_revisions:
         scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
     if comparison.lacks_losses:
         return f"{scope}{_describe_steps(comparison)}. No loss was recorded; {_describe_bytes(comparison)}."
@@ -51,6 +48,26 @@ def state_conclusion(comparison: Comparison) -> str:
     if alone := describe_one_site(comparison):
         times = f"{alone}. Across sites: {times}"
     return f"{scope}{times}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
+
+
+def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
+    """Return who reaches the target first on ``comparison.timed_networks[at]``, and the rest of the statement."""
+    leaders, verdict = _find_leaders(comparison, at), comparison.time_ranking.at(at)
+    if not leaders or verdict is None:
+        return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
+    who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
+    where, time = _describe_span([comparison.timed_networks[at][0]]), _format_log_time(best)
+    if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
+        time += f", a significant lead{' across sites' if comparison.one_site else ''}"
+        time += "" if comparison.well_tuned else " for these settings"
+    elif _is_doubtful(comparison, verdict, leaders):
+        time += f"; {join_labels((one for one in verdict.tied if one not in leaders), 'or', 3)} may be as fast"
+    if (alone := comparison.one_site) and math.log(alone.seconds) <= best:
+        own, others = _format_log_time(math.log(alone.seconds)), _name_methods(comparison, leaders)
+        rest = f"is fastest{where} ({own}), then {others} ({time})."
+        return f"{quote_label(alone.method)} on one site alone", rest
+    verb = "tie" if len(leaders) > 1 else "is fastest" if len(comparison.shown) > 1 else "reaches the target"
+    return who, f"{verb}{where} ({time})."
 
 
 def build_headline_table(comparison: Comparison) -> Table:
@@ -132,19 +149,14 @@ def _describe_times(comparison: Comparison) -> str:
         return f"There is no target loss, because {target.rule}"
     if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
-    goal, networks = target.goal, [*comparison.networks]
-    found = log_seconds_to_targets(
-        comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.curve
-    )
-    logs = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
-    means = {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in logs.items()}
-    reaching = [label for label, mean in means.items() if np.isfinite(mean).all()]
+    goal, networks = target.goal, [name for name, _ in comparison.timed_networks]
+    logs, means, reaching = comparison.network_log_times, comparison.mean_log_times, comparison.reaching
     every_seed = " with every seed" if comparison.seeds > 1 else ""
     if not reaching:
         return f"No method reaches {goal}{every_seed}"
     if len(reaching) == 1:
         times = [
-            geomean_cell(mean_interval([means[reaching[0]][at]]), TIME_SCALES).text + _describe_span([networks[at]])
+            _format_log_time(means[reaching[0]][at]) + _describe_span([networks[at]])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
@@ -152,12 +164,7 @@ def _describe_times(comparison: Comparison) -> str:
         who = f"Only {name} reaches {goal}{every_seed}," if rivals else f"{name} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
-    ranking = rank_methods(logs, comparison.final_losses)
-
-    def find_leaders(at: int) -> list[str]:
-        best = min(means[label][at] for label in reaching)
-        return [label for label in reaching if means[label][at] - best < TIE_TOLERANCE]
-
+    ranking, find_leaders = comparison.time_ranking, partial(_find_leaders, comparison)
     regimes = [
         (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
     ]
@@ -183,6 +190,17 @@ def _describe_times(comparison: Comparison) -> str:
         where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
         text += f", but {'the leads are' if len(regimes) > 1 else 'the lead is'} not significant{where}"
     return text
+
+
+def _find_leaders(comparison: Comparison, at: int) -> list[str]:
+    """Return the methods that tie for the shortest time to the target on the network with the index ``at``."""
+    means = {label: comparison.mean_log_times[label][at] for label in comparison.reaching}
+    best = min(means.values(), default=math.inf)
+    return [label for label, mean in means.items() if mean - best < TIE_TOLERANCE]
+
+
+def _format_log_time(log_seconds: float) -> str:
+    return geomean_cell(Interval(log_seconds, math.nan, 1), TIME_SCALES).text
 
 
 def _describe_losses(comparison: Comparison) -> str:

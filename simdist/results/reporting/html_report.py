@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import base64
+import gzip
 import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +19,14 @@ from simdist.errors import InputError, format_command
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
+from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.io.atomic import atomic_file
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
-from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data
+from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data, build_target_data
 from simdist.results.reporting.headline import build_headline_table, state_conclusion
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
@@ -73,17 +76,20 @@ def report(
     return write_report(compare(paths, target, by), choose_report_folder(paths, out))
 
 
-def write_report(comparison: Comparison, folder: Path, used: UtilizationTable | None = None) -> Path:
+def write_report(
+    comparison: Comparison, folder: Path, used: UtilizationTable | None = None, figure_width: float | None = None
+) -> Path:
     """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
     Args:
         used: the plotted methods' compute utilization by bandwidth; None omits those tables and figures.
+        figure_width: the width in inches at which the figures will be printed.
 
     Raises:
         InputError: if the folder cannot be written.
     """
     used = used or UtilizationTable([], {})
-    figures = draw_all(comparison, used)
+    figures = draw_all(comparison, used, figure_width)
     page = folder / "report.html"
     try:
         if not page.exists():  # a placeholder marks the figures as simdist's if this is interrupted
@@ -168,31 +174,42 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _embedded(drawn: ReportFigure, folder: Path) -> str:
-    """Save a figure and return its SVG as a data URL, so that the page is self-contained."""
+def _embedded(drawn: ReportFigure, folder: Path) -> dict[str, str]:
+    """Save a figure and return its ``svg`` and ``pdf`` as data URLs, so that the page is self-contained."""
     assert drawn.figure is not None
     _, svg = save_figure(drawn.figure, folder / drawn.name)
-    return "data:image/svg+xml;base64," + base64.b64encode(svg.read_bytes()).decode("ascii")
+    return {
+        suffix: f"data:{kind};base64,{base64.b64encode(svg.with_suffix(f'.{suffix}').read_bytes()).decode('ascii')}"
+        for suffix, kind in (("svg", "image/svg+xml"), ("pdf", "application/pdf"))
+    }
+
+
+@cache
+def _pack_plotly() -> str:
+    """Return plotly.js, gzipped to halve its share of the page, in base64. Importing plotly would take longer."""
+    script = Path(str(distribution("plotly").locate_file("plotly/package_data/plotly.min.js"))).read_bytes()
+    return base64.b64encode(gzip.compress(script, compresslevel=1, mtime=0)).decode("ascii")
 
 
 def _render(
     comparison: Comparison,
     used: UtilizationTable,
     figures: Sequence[ReportFigure],
-    images: Mapping[str, str],
+    images: Mapping[str, Mapping[str, str]],
     folder: Path,
 ) -> str:
-    details = build_tables(comparison, used)
-    if comparison.seeds == 1:  # one caveat replaces a column that would repeat it in every row
-        details = [table.select_columns({*table.header} - {"decided"}) for table in details]
+    losses = choose_target_stops(comparison)
+    stops = [*comparison.vary_target(losses)] if losses else []
+    targets = {**build_target_data(stops), "start": losses.index(comparison.target.loss)} if stops else None
     return _template().render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
-        conclusion=state_conclusion(comparison),
+        state_conclusion=state_conclusion,
         definitions=define_labels(comparison),
-        headline=build_headline_table(comparison),
+        build_headline_table=build_headline_table,
+        stops=stops,
         lead=next((name for name in _LEAD_FIGURES if name in images), None),
-        details=details,
+        details=build_tables(comparison, used),
         figures=figures,
         images=images,
         comparison=comparison,
@@ -202,9 +219,10 @@ def _render(
         commands=_commands(comparison, folder),
         environment=_flat_text(redact_data({**comparison.runs[0].environment, "data_partition": None})),
         notices=comparison.notices(folder),
-        cautions=comparison.cautions,
+        cautions=[text for text in comparison.cautions if text not in comparison.target_cautions],
         losses=_loss_definitions(comparison.runs),
-        explorer=build_explorer_data(comparison),
+        explorer={**build_explorer_data(comparison), "targets": targets},
+        plotly=_pack_plotly(),
         replaced=REPLACED_FIGURES,
     )
 

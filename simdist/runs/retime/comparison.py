@@ -8,8 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare
@@ -52,10 +50,8 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
     from simdist.runs.estimate.one_site_run import is_exact, plan_one_site  # loads torch
     from simdist.scenario import Scenario
 
-    alone, reasons = {}, dict[str, list[str]]()
-    for label, run in runs.items():
-        if not np.isfinite([*comparison.log_times[label].values()]).all():
-            continue
+    alone, obstacles = {}, {}
+    for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
         try:
             if run.summary.get("unequal_batches"):
                 raise InputError("a plan does not know the shapes of its batches")
@@ -65,16 +61,9 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
             if is_exact(scenario):
                 alone[label] = plan_one_site(scenario)
         except SimdistError as error:
-            reasons.setdefault(str(error).partition(";")[0], []).append(label)
-    notes = [
-        f"One site alone is not shown for {join_labels(labels, limit=3)}: {why}." for why, labels in reasons.items()
-    ]
-    if not (alone or notes):
-        notes = ["One site alone is not shown: no synchronous method without compression reaches the target."]
-    if notes:
-        notes[-1] += " It may be faster; add a run on one site with the same global batch."
-    # A method without slow-link bytes is such a run.
-    return replace(comparison, alone=alone, notes=[*comparison.notes, *(notes if all(slow.values()) else ())])
+            obstacles[label] = str(error).partition(";")[0]
+    # A method without slow-link bytes already is a run on one site.
+    return replace(comparison, alone=alone, one_site_obstacles=obstacles if all(slow.values()) else None)
 
 
 def _can_leave_sites(run: Run) -> bool:

@@ -6,18 +6,28 @@ import json
 import math
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+from simdist.results.compare.metric_targets import parse_target
+from simdist.results.compare.one_site import OneSiteTimes
+from simdist.results.compare.target_stops import choose_target_stops
+from simdist.results.figures.comparison import FIGURE_BUILDERS
+from simdist.results.reporting import html_report
 from simdist.results.reporting.explorer_data import build_explorer_data
-from simdist.results.reporting.html_report import compare, report
+from simdist.results.reporting.headline import build_headline_table, state_conclusion, state_winner
+from simdist.results.reporting.html_report import compare, write_report
+
+DION = "Dion <b>& 5%</b>"
 
 
 @pytest.fixture
 def page():
-    """Yield an offline browser tab of 1280 x 800 pixels; a script error fails the test."""
+    """Yield an offline browser tab of 1280 x 800 pixels; a script error or a blocked request fails the test."""
     from playwright.sync_api import sync_playwright
 
     executable = shutil.which("chromium") or shutil.which("google-chrome")
@@ -28,25 +38,35 @@ def page():
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=executable, args=flags) as browser:
         tab = browser.new_page(viewport={"width": 1280, "height": 800}, offline=True)
         tab.on("pageerror", lambda error: errors.append(error.message))
+        tab.on("console", lambda message: message.type == "error" and errors.append(message.text))
         yield tab
     assert errors == []
 
 
 @pytest.mark.slow
-def test_report_in_a_browser(write_run, tmp_path, page):
+def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
     events = [
         {"ph": "M", "name": "thread_name", "tid": 0, "args": {"name": "compute"}},
         {"ph": "X", "name": "forward", "pid": 0, "tid": 0, "ts": 0, "dur": 10, "args": {"step": 1}},
     ]
     for seed in range(5):
-        shared = {"retimed": (1e7, 1e9), "settings": {"seed": seed}, "rate": 0.02 + 0.001 * seed}
-        for optimizer, sent in (("adamw", 4e6), ("dion", 4e5)):
-            folder = write_run(f"{optimizer}{seed}", optimizer=optimizer, sent=sent, **shared)
-            (folder / "trace.json").write_text(json.dumps({"traceEvents": events}))
+        # Dion sends less, but levels off at a higher loss.
+        for label, sent, floor in (("AdamW", 4e6, 1.0), (DION, 4e5, 1.3)):
+            settings, rate = {"seed": seed, "label": label}, 0.02 + 0.001 * seed
+            folder = write_run(
+                f"{label[0]}{seed}", sent=sent, floor=floor, rate=rate, retimed=(1e7, 1e10), settings=settings
+            )
+            (folder / "trace.json").write_text(
+                json.dumps({"traceEvents": events, "otherData": {"load": {"a->b": 40.0}}})
+            )
             summary = json.loads((folder / "summary.json").read_text())
             (folder / "summary.json").write_text(json.dumps({**summary, "bottleneck_bytes_per_step": sent}))
-    page.goto(report([tmp_path]).as_uri())
+    comparison = replace(compare([tmp_path], 2.0), alone={"AdamW": OneSiteTimes(4, 0.1 * np.arange(1, 201))})
+    monkeypatch.setattr(html_report, "draw_all", lambda *_: [FIGURE_BUILDERS["time_vs_bandwidth"](comparison)])
+    page.goto(write_report(comparison, tmp_path).as_uri())
     check_first_screen(page)
+    check_targets(page, comparison)
+    check_downloads(page, comparison, tmp_path)
     check_curves(page)
     check_step_breakdown(page)
     check_tables(page)
@@ -54,59 +74,100 @@ def test_report_in_a_browser(write_run, tmp_path, page):
 
 
 def check_first_screen(page):
-    for selector in ("#experiment", "#conclusion", "#time_vs_bandwidth img", "#headline table"):
+    for selector in ("#race .drawn", "#experiment", "#sliders", "#conclusion", "#winner", "#headline table"):
         box = page.locator(selector).bounding_box()
         assert 0 < box["y"] < box["y"] + box["height"] <= 800, selector
-    assert page.inner_text("#conclusion").startswith("Dion")
+    assert DION in page.locator("#race .legendtext").all_text_contents()
+    assert page.locator("#race .modebar-btn").count() == 5  # none that uploads the chart
+
+
+def move_target(page, comparison, loss):
+    """Move the slider to ``loss``, and return the comparison that ``--target`` gives for the value on the page."""
+    page.get_by_role("slider", name="Target loss").fill(str(choose_target_stops(comparison).index(loss)))
+    shown = page.locator("#sliders output").first.inner_text()
+    return replace(comparison, target=parse_target(shown, comparison.shown_runs))
+
+
+def check_targets(page, comparison):
+    start, alone = page.inner_text("#conclusion"), "AdamW on one site alone"
+    for loss, winners in ((1.2, [alone, alone, "AdamW"]), (1.4, [alone, DION, "AdamW"]), (3.0, [alone, DION, DION])):
+        expected = move_target(page, comparison, loss)
+        assert page.inner_text("#conclusion") == state_conclusion(expected)
+        table = build_headline_table(expected)
+        assert page.locator("#headline td").all_inner_texts() == [text for row in table.texts for text in row]
+        assert ("not reached" in page.text_content("#race")) == (loss < 1.3)
+        assert f"target {loss:g}" in page.text_content("#curves")
+        drawn = page.locator("#race .drawn").evaluate("chart => [chart.data[0].y, chart.data.at(-1).y]")
+        assert drawn == [pytest.approx([cell.value for cell in table.rows[row][-3:]], rel=1e-4) for row in (0, -1)]
+        for at, winner in enumerate(winners):
+            page.get_by_role("slider", name="Bandwidth").fill(str(at))
+            assert page.inner_text("#winner") == f"{winner} {state_winner(expected, at)[1]}"
+    page.click("#sliders button")
+    assert page.inner_text("#conclusion") == start
+
+
+def check_downloads(page, comparison, folder):
+    def download(selector, button):
+        with page.expect_download() as started:
+            page.locator(selector).get_by_role("button", name=button).click()
+        return started.value.path().read_bytes()
+
+    table = build_headline_table(move_target(page, comparison, 1.5))
+    assert download("#headline", "CSV").decode() == table.csv()
+    assert download("#headline", "LaTeX").decode() == table.latex()
+    assert b"validation loss 1.5" in download("#race", "SVG")
+    for kind in ("svg", "pdf"):
+        assert download("#time_vs_bandwidth", kind) == (folder / "figures" / f"time_vs_bandwidth.{kind}").read_bytes()
+    for figure in ("#race", "#time_vs_bandwidth"):
+        assert download(figure, "PNG").startswith(b"\x89PNG")
+
+
+def check_zoom(page, chart):
+    width = "chart => chart.layout.xaxis.range[1] - chart.layout.xaxis.range[0]"
+    chart.scroll_into_view_if_needed()
+    whole, box = chart.evaluate(width), chart.locator(".nsewdrag").bounding_box()
+    for share, press in ((0.25, page.mouse.down), (0.5, page.mouse.up)):
+        page.mouse.move(box["x"] + share * box["width"], box["y"] + box["height"] / 2, steps=2)
+        press()
+    assert chart.evaluate(width) == pytest.approx(whole / 4, rel=0.02)
+    chart.get_by_label("Reset axes").click()
+    assert chart.evaluate(width) == pytest.approx(whole)
 
 
 def check_curves(page):
-    chart = page.locator("#curves svg[role]")
-    assert "target 1.073" in chart.text_content()
-    assert "simulated time (log scale)" in chart.text_content()
+    chart = page.locator("#curves .drawn")
+    assert "10 Gbit/s (s, log scale)" in chart.text_content()
     page.get_by_label("log x-axis").uncheck()
     assert "log scale" not in chart.text_content()
+    check_zoom(page, chart)
     page.get_by_label("log y-axis").check()
     assert "log scale" in chart.text_content()
-
-    drawings = {chart.inner_html()}
-    page.get_by_role("slider").press("End")
-    assert page.inner_text("#curves .controls output") == "1 Gbit/s"
-    drawings.add(chart.inner_html())
+    top = chart.evaluate("chart => chart.layout.yaxis.range[1]")
     page.get_by_label("from the first step").check()
-    drawings.add(chart.inner_html())
-    for axis in ("slow-link bytes", "total bytes", "steps"):
+    assert chart.evaluate("chart => chart.layout.yaxis.range[1]") > top
+    final = 1 + 4 * sum(math.exp(-(0.02 + 0.001 * seed) * 200) for seed in range(5)) / 5
+    for axis, end in (("slow-link bytes", 800), ("total bytes", 6.4), ("steps", 200)):  # MB, GB and steps
         page.get_by_label("Loss against").select_option(label=axis)
-        drawings.add(chart.inner_html())
-    assert len(drawings) == 6
-    assert page.get_by_role("slider").is_hidden()
-
-    chart.hover()
-    step = float(page.inner_text(".where").split()[1])
-    mean, _ = page.locator(".legend output").first.inner_text().split(" ± ")
-    expected = 1 + 4 * sum(math.exp(-(0.02 + 0.001 * seed) * step) for seed in range(5)) / 5
-    assert float(mean) == pytest.approx(expected, abs=0.01)
-    for remaining in (1, 2):
-        page.get_by_role("button", name="Dion").click()
-        assert chart.locator(".curve").count() == remaining
+        line = chart.evaluate("chart => chart.data.find(trace => trace.name === 'AdamW')")
+        assert (line["x"][-1], line["y"][-1]) == pytest.approx((end, final), rel=1e-4)
+    chart.locator(".legendtoggle").last.click()
+    chart.locator(".scatterlayer .trace").nth(3).wait_for(state="detached")  # a line and the edges of its band remain
 
 
 def check_step_breakdown(page):
     section = page.locator("#inside")
     section.locator("summary").click()
     assert "100 Mbit/s" in section.locator("h3").first.inner_text()
-    timeline = section.locator(".wide svg")
-    width = timeline.bounding_box()["width"]
-    section.get_by_label("Zoom").select_option(index=1)
-    assert timeline.bounding_box()["width"] == 4 * width
-    section.get_by_label("Method").select_option(label="Dion")
+    assert "a to b, is at 40%" in section.inner_text()
+    check_zoom(page, section.locator(".drawn").first)
+    section.get_by_label("Method").select_option(label=DION)
     for grouping in ("purpose", "axis"):
-        section.get_by_label(grouping).uncheck()
+        section.get_by_label(grouping, exact=True).uncheck()
     assert section.locator(".bars td").all_inner_texts()[:2] == ["all", "400 kB"]
 
 
 def check_tables(page):
-    for first in ("Dion", "AdamW"):
+    for first in ("AdamW, one site alone", "AdamW"):
         page.locator("#headline th", has_text="slow-link bytes").click()
         assert page.locator("#headline td").first.inner_text() == first
     page.click("#runs summary")
@@ -118,11 +179,13 @@ def check_layout(page):
     page.add_script_tag(path=Path(__file__).with_name("page_check.js"))
     page.locator("details").evaluate_all("all => all.forEach(each => { each.open = true; })")
     assert "`" not in page.inner_text("body")
-    for width in (400, 900, 1400):
+    page.get_by_label("Loss against").select_option(index=0)
+    page.get_by_label("log x-axis").check()
+    for width in (360, 900, 1400):
         page.set_viewport_size({"width": width, "height": 800})
-        for axis in range(4):
-            page.get_by_label("Loss against").select_option(index=axis)
-            assert page.evaluate("findLayoutFaults()") == [], (width, axis)
+        for chart in page.locator(".drawn").all():
+            chart.locator(f".main-svg[width='{chart.bounding_box()['width']:g}']").first.wait_for()
+        assert page.evaluate("findLayoutFaults()") == [], width
 
 
 def test_curves_are_those_of_the_figures_and_every_network_is_there(write_run, tmp_path: Path) -> None:

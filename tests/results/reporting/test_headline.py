@@ -11,6 +11,7 @@ from simdist.results.reporting.headline import format_headline_table, state_conc
 from simdist.results.reporting.html_report import build_report_data
 from simdist.results.summary_tables.comparison import winners_table
 from simdist.results.summary_tables.latex_summary import paper_table
+from simdist.results.summary_tables.utilization import UtilizationTable
 
 RATES = (1e7, 1e9, 1e10)
 
@@ -143,3 +144,60 @@ def test_stored_and_current_labels_are_one_method(write_run, tmp_path):
     assert [(method.label, len(method.runs)) for method in comparison.methods] == [("Orth-Dion (momentum)", 2)]
     assert "memory" not in json.dumps(build_report_data(comparison))
     assert len(define_labels(comparison)) == 1
+
+
+@pytest.mark.parametrize("label", ["Dion, rank 4", "Dion; tuned", "Dion and Muon"])
+@pytest.mark.parametrize("options", [{}, {"floor": 0.5, "sent": 1e5}, {"floor": 2.0}, {"sent": 2e6}])
+def test_a_label_that_reads_as_several_is_quoted(write_run, tmp_path, label, options):
+    write_run("a", settings={"label": label})
+    write_run("b", optimizer="lion", **options)
+    conclusion = state_conclusion(compare([tmp_path]))
+    assert conclusion.count(f"“{label}”") == conclusion.count("Dion") > 0
+
+
+@pytest.mark.parametrize(
+    ("schedules", "shards", "mesh"),
+    [
+        (["every_step"], 1, "2 replicas × 1 shard (DDP)"),
+        (["fedavg"], 1, "2 replicas × 1 shard"),
+        (["every_step", "gossip"], 1, "2 replicas × 1 shard"),
+        (["diloco"], 4, "2 replicas × 4 shards (FSDP in each replica)"),
+    ],
+)
+def test_only_synchronous_runs_are_called_ddp_or_hsdp(write_run, tmp_path, schedules, shards, mesh):
+    for name in schedules:
+        write_run(name, settings={"schedule.name": name, "mesh.shards": shards})
+    facts = describe_experiment(compare([tmp_path]))
+    assert (facts["Mesh"], facts.get("Schedule", "every_step")) == (mesh, " or ".join(schedules))
+
+
+@pytest.mark.parametrize("status", ["failed", "diverged"])
+def test_latex_never_bolds_a_missing_value(write_run, tmp_path, status):
+    for seed in range(2):
+        write_run(f"a{seed}", settings={"seed": seed})
+        write_run(f"b{seed}", optimizer="muon", floor=0.5, settings={"seed": seed})
+    write_run("c", optimizer="lion", cut=20, status=status)
+    rows = {line.split(" & ")[0]: line for line in paper_table(compare([tmp_path])).splitlines()}
+    assert [rows[name].count("textbf") for name in ("AdamW", "Muon", "Lion")] == [0, 2, 0]
+
+
+def test_epsilon_is_in_the_tables_and_its_absence_is_explained_once(write_run, tmp_path):
+    unknown = {"epsilon": None, "reason": "the accountant is not installed"}
+    private = [("b", seed, {"epsilon": epsilon, "delta": 1e-5}) for seed, epsilon in enumerate((2.0, 2.2851))]
+    for name, seed, privacy in [("a", 0, None), *private, ("c", 0, unknown), ("d", 0, unknown)]:
+        path = write_run(f"{name}{seed}", optimizer=name, settings={"seed": seed}) / "summary.json"
+        path.write_text(json.dumps({**json.loads(path.read_text()), "privacy": privacy}))
+    comparison = compare([tmp_path])
+    found = build_report_data(comparison)
+    assert [row["epsilon"] for row in found["methods"]] == ["not private", 2.2851, "unknown", "unknown"]
+    assert found["runs"][1]["epsilon"] == 2.0
+    assert found["experiment"]["Privacy"] == "epsilon 2.000 to 2.286 at delta 1e-05 in 2 of 5 runs"
+    assert "2.286" in format_headline_table(comparison)
+    assert "& 2.286 &" in paper_table(comparison)
+    assert [" ".join(found["notices"]).count(words) for words in ("not installed", "differ in privacy")] == [1, 1]
+
+
+def test_a_shared_reason_for_omitting_methods_is_stated_once():
+    shared, own = UtilizationTable([], {"A": "no extra", "B": "edited", "C": "no extra"}).describe_omissions()
+    assert re.fullmatch("A and C .*: no extra", shared)
+    assert re.fullmatch("B .*: edited", own)

@@ -29,7 +29,7 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     text = page.read_text()
     assert page == tmp_path / "sweep" / "report.html"
     assert text.count('src="data:image/svg+xml;base64,') == 9
-    assert "http" not in text
+    assert not re.search("https?:", text)
     assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md"}
     for words in ("Dion", "validation loss", "Limits of simulated time", "--over network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
@@ -38,7 +38,7 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
 @pytest.fixture
 def unpainted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Figures are made, but not written, which takes most of the time."""
-    monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: "")
+    monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: {"svg": "", "pdf": ""})
 
 
 @pytest.mark.slow

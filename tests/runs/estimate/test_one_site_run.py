@@ -77,3 +77,10 @@ def test_a_run_that_does_not_fit_one_site_is_rejected():
     for scenario in (large, override(SCENARIO, {"mesh.shards": 2})):
         with pytest.raises(InputError, match="fit one site"):
             plan_one_site(scenario)
+
+
+def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distributed):
+    reached, missed = build_comparison([distributed.folder]), build_comparison([distributed.folder], 1e-3)
+    [easier] = missed.vary_target([reached.target.loss])
+    assert (missed.one_site, easier.one_site) == (None, reached.one_site)
+    assert ["One site" in " ".join(one.target_cautions) for one in (missed, easier)] == [True, False]
