@@ -84,6 +84,14 @@ class StoredMemory(FileSchema):
     reserved_bytes: Count
 
 
+class StoredPrivacy(FileSchema):
+    """Schema of ``privacy`` in ``summary.json``: the run's guarantee, or the reason why it has none."""
+
+    epsilon: Amount | None = None
+    delta: Amount = 0.0
+    reason: str = ""
+
+
 class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
@@ -104,6 +112,7 @@ class Summary(FileSchema):
     peak_memory: StoredMemory | None = None
     imported_losses: ImportedLosses | None = None
     repetition: StoredRepetition | None = None
+    privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
     global_batch: Count = 0
     notes: list[str] = Field(default_factory=list)
