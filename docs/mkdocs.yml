@@ -41,67 +41,61 @@ markdown_extensions:
 validation:
   links: {not_found: warn, anchors: warn, unrecognized_links: info}
 nav:
-  - Getting started:
-      - README.md
-      - Contents: docs/index.md
+  - README.md
+  - Contents: docs/index.md
+  - Manual:
+      - docs/install.md
       - docs/tutorial.md
-      - docs/scenarios.md
-      - docs/faq.md
-      - docs/upgrading.md
-  - Guides:
-      - docs/python.md
-      - docs/how_to/workload.md
-      - docs/how_to/fine_tuning.md
-      - docs/torch_optimizers.md
-      - docs/schedules.md
-      - docs/combinations.md
-      - docs/federated.md
-      - docs/decentralized.md
-      - docs/privacy.md
-      - docs/pipelines.md
-      - docs/tensor_parallelism.md
-      - docs/launch.md
-      - docs/studies.md
-      - docs/reports.md
-      - docs/plan_cluster.md
-      - docs/plan.md
-      - docs/loss_curves.md
-      - docs/calibrate.md
-      - docs/cluster.md
-      - docs/checkpoints.md
-      - docs/tracking.md
-      - Extensions:
-          - docs/bring_your_own.md
-          - docs/how_to/optimizer.md
-          - docs/how_to/codec.md
-          - docs/how_to/aggregation.md
-          - docs/how_to/schedule.md
-          - docs/how_to/topology.md
-          - docs/how_to/plan.md
-  - Concepts:
-      - docs/engines.md
-      - docs/time.md
-      - docs/collectives.md
-      - docs/costs.md
-      - docs/precision.md
-      - docs/aggregation.md
-      - docs/determinism.md
-      - docs/reliability.md
-      - docs/architecture.md
-  - Reference:
-      - docs/commands.md
-      - docs/reference.md
-      - docs/api.md
-      - docs/catalogue.md
-      - docs/symbols.md
       - docs/models.md
-      - docs/gpu_kernels.md
-      - docs/data.md
-      - docs/run_folder.md
-      - SECURITY.md
-      - CONTRIBUTING.md
-      - CHANGELOG.md
+      - docs/launch.md
+      - docs/loss_curves.md
+      - docs/plan.md
+      - docs/studies.md
+      - docs/write_a_method.md
+      - docs/cluster.md
+      - docs/time.md
+      - docs/limits.md
+  - Reference:
+      - Methods:
+          - docs/catalogue.md
+          - docs/optimizers.md
+          - docs/schedules.md
+          - docs/aggregation.md
+          - docs/codecs.md
+          - docs/combinations.md
+          - docs/torch_optimizers.md
+      - Kinds of training:
+          - docs/decentralized.md
+          - docs/federated.md
+          - docs/pipelines.md
+          - docs/tensor_parallelism.md
+          - docs/privacy.md
+      - Interfaces:
+          - docs/commands.md
+          - docs/scenarios.md
+          - docs/reference.md
+          - docs/api.md
+          - docs/launch_reference.md
+          - docs/extension_reference.md
+      - Inputs and outputs:
+          - docs/model_details.md
+          - docs/data.md
+          - docs/calibrate.md
+          - docs/run_folder.md
+          - docs/reports.md
+      - Simulation:
+          - docs/time_details.md
+          - docs/collectives.md
+          - docs/costs.md
+          - docs/plan_details.md
+      - Project:
+          - docs/upgrading.md
+          - docs/architecture.md
+          - CONTRIBUTING.md
+          - SECURITY.md
+          - CHANGELOG.md
   - Results:
       - docs/findings.md
+      - docs/example_results.md
       - docs/fidelity.md
       - docs/benchmarks.md

@@ -99,7 +99,8 @@ def test_translated_calls():
 
 
 def test_examples_import_documented_names():
-    for file in [*ROOT.glob("simdist/commands/method_templates/*.txt"), *ROOT.glob("scenarios/*.py")]:
+    pages = [ROOT / "docs" / f"{name}.md" for name in ("models", "studies", "write_a_method", "extension_reference")]
+    for file in [*pages, *ROOT.glob("simdist/commands/method_templates/*.txt"), *ROOT.glob("scenarios/*.py")]:
         assert not find_imports(file.read_text("utf-8")) - DOCUMENTED, file.name
 
 
