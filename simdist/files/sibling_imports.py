@@ -62,7 +62,7 @@ def _import_package(folder: Path) -> str:
             with trap_exit(InputError):
                 importlib.import_module(name)
         except Exception as error:  # User code can raise anything.
-            raise InputError(f"{folder / '__init__.py'} raised {type(error).__name__}: {error}") from error
+            raise InputError(f"{folder / '__init__.py'} raised {type(error).__name__}: {error}") from None
         return name
     return _register_root(folder)
 

@@ -20,6 +20,7 @@ from typer.main import get_command
 
 from simdist.commands import script_entry
 from simdist.commands.cli import app
+from simdist.commands.init_command import METHOD_FILE
 from simdist.commands.shell_completion import scenario_keys
 from simdist.registry import load_file
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
@@ -81,6 +82,8 @@ def validate_command(words: list[str]) -> None:
         assert set(rest) <= set(targets), words
     elif program == "python" and rest[0].startswith("scenarios/") and "simdist.main(" in (ROOT / rest[0]).read_text():
         _validate_simdist_command(_expand_scenario_command(rest))
+    elif words == ["python", "method.py"]:  # `simdist init --method` writes it; see test_init_method.py
+        assert rest == [str(METHOD_FILE)]
     elif "python" in words:
         _validate_script_command(words[words.index("python") + 1 :])
     else:
