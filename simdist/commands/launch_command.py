@@ -107,8 +107,9 @@ def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:
         ("training", "final_train_loss") if summary["final_val_loss"] is None else ("validation", "final_val_loss")
     )
     end = "until it diverged" if summary["status"] == "diverged" else f"to {kind} loss {summary[key]:.4g}"
+    total = format_days(seconds / SECONDS_PER_DAY)
     return [
-        f"{format_days(seconds / SECONDS_PER_DAY)} {end} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
+        f"{total} {end} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
         f"The losses are from {summary['imported_losses']['file']}, which must have this script's global batch.",
     ]
 

@@ -1,6 +1,7 @@
 """``launch --shapes-only`` and ``--max-steps``: equality with real launches, placeholders, files and loss curves."""
 
 import json
+import runpy
 from pathlib import Path
 
 import pandas as pd
@@ -119,6 +120,27 @@ def test_own_fake_tensors_and_caught_exits_give_the_closed_forms(tmp_path, style
     assert sum(getattr(wave[0], "flops", 0) for wave in list_operations(run)[0]) == 3 * 4 * 8 * WEIGHTS
     assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(3 * 4 * WEIGHTS, rel=1e-3)
     assert run.summary["final_train_loss"] is None
+
+
+@pytest.mark.slow
+def test_sharded_memory_is_the_shards_of_all_state_and_the_buffers_of_a_few_layers(tmp_path):
+    run = simdist.launch(WITHOUT_DATA, ["sharded"], workers=2, out=tmp_path / "run", shapes_only=True)
+    layer = 4 * 2**28
+    assert layer <= run.summary["peak_memory"]["in_use_bytes"] - 4 * 32 * layer / 2 <= 3 * layer
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_llama_3_8b_agrees_with_its_plan(tmp_path):
+    script = Path(__file__).parents[2] / "scenarios" / "scripts" / "llama_fsdp2.py"
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **runpy.run_path(script)["LLAMA3_8B"]}))
+    plan = simdist.plan(str(tmp_path), {"mesh.shards": 64, "workload.context": 4096, "workload.batch": 1})
+    settings, planned = {"network": plan.scenario.to_dict()["network"]}, plan.to_dict()
+    run = simdist.launch(script, workers=64, out=tmp_path / "run", settings=settings, shapes_only=True, max_steps=3)
+    assert run.steps.sent_bytes_per_worker.iloc[1] == planned["sent_bytes_per_worker"]
+    assert run.summary["step_seconds"] == pytest.approx(planned["step_seconds"], rel=0.05)
+    assert run.summary["peak_memory"]["reserved_bytes"] == pytest.approx(plan.memory.reserved(), rel=0.1)
 
 
 @pytest.mark.slow

@@ -58,11 +58,11 @@ def launch(
     token_column: Annotated[str | None, typer.Option("--token-column", metavar="NAME", hidden=True)] = None,
     wire: Annotated[
         list[str] | None,
-        typer.Option("--wire", metavar="OP=CODEC", help="Encode an operation, such as all_gather=int8; repeatable."),
+        typer.Option("--wire", metavar="OP=CODEC", help="Lossy codec, as all_gather=int8; repeatable."),
     ] = None,
     loss_pattern: Annotated[
         str | None,
-        typer.Option("--loss-pattern", metavar="REGEX", help="Find losses in the output with its first group."),
+        typer.Option("--loss-pattern", metavar="REGEX", help="Its first group finds losses in the output."),
     ] = None,
     out: OUT = None,
     changes: SET = None,
@@ -73,10 +73,7 @@ def launch(
     quiet: QUIET = False,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Run a torch.distributed script under a simulated network.
-
-    Replaces torchrun. The run folder works with retime, report and compare.
-    """
+    """Run a torch.distributed script under a simulated network."""
     from simdist.commands.launch_command import count_workers, parse_wire, run_launch
     from simdist.scenario.launch_settings import configure_launch
     from simdist.scenario.overrides import parse_over, parse_set

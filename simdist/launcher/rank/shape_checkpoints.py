@@ -58,9 +58,10 @@ def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
     @functools.wraps(save)
     def save_shapes(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         pickler, is_path = _ShapePickler(data := io.BytesIO()), isinstance(f, str | os.PathLike)
-        if not isinstance(obj, torch.TypedStorage | torch.UntypedStorage):  # pickle itself saves those this way
+        storage = obj._untyped_storage if isinstance(obj, torch.TypedStorage) else obj
+        if not isinstance(storage, torch.UntypedStorage):  # pickle itself saves those this way
             pickler.dump(obj)
-        elif get_storage_value(obj.untyped()) is not None:
+        elif get_storage_value(storage) is not None:
             context.notes.setdefault("the script pickled placeholders, so whatever it made of them holds no weights")
         if not pickler.has_placeholders:
             if is_path:

@@ -59,7 +59,7 @@ def _watch_reads(mode: ShapeMode) -> None:
 
         return read
 
-    for name in ("tolist", "numpy"):
+    for name in ("tolist", "numpy", "__repr__"):
         setattr(Tensor, name, wrap(getattr(Tensor, name)))
 
 

@@ -76,6 +76,8 @@ class ShapeMode(TorchDispatchMode):
         out, flops = self._run(func, kind, args, kwargs, inputs)
         if flops or any(is_counted(x) or (is_weight(x) and not (x.is_meta or is_on_host(x))) for x in inputs):
             self.memory.count(_list_tensors([out] if kind == "overwrite" else [inputs, out]))
+        elif self._trains and not inputs:  # such as the buffer in which FSDP receives its gradients
+            self.memory.count(x for x in _list_tensors([out]) if not x.is_meta)
         return out
 
     def read(self, x: Tensor) -> Any:

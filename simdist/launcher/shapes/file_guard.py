@@ -91,7 +91,7 @@ class FileGuard:
             return shadow
         if not writes or isinstance(path, int) or not os.path.isfile(path):
             return path
-        if not self.is_protected(os.path.realpath(path)):
+        if os.fsdecode(path).startswith(("/dev/std", "/dev/fd/")) or not self.is_protected(os.path.realpath(path)):
             return path
         with _open(shadow := self.divert(path), "wb") as copy:
             if not truncates:

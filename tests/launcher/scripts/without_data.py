@@ -12,6 +12,7 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import save_file
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.data import DataLoader
 
 import simdist
@@ -38,6 +39,7 @@ def train(after=lambda model, loss: None):
 
 def check_values(model, loss):
     assert loss.item() == loss.tolist() == loss.detach().cpu().numpy() == 1.0
+    assert str(loss) == "tensor(1.)"
     assert torch.isfinite(model.weight.grad[:16]).all()
     dist.all_reduce(failed := torch.isnan(loss).any().float())
     assert not failed > 0
@@ -91,6 +93,18 @@ def stubborn():
     while True:
         with contextlib.suppress(BaseException):
             train()
+
+
+def sharded():
+    with torch.device("meta"):
+        model = nn.Sequential(*(nn.Linear(2**14, 2**14, bias=False) for _ in range(32)))
+    for module in (*model, model):
+        fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+    optimizer = torch.optim.AdamW(model.to_empty(device="cuda").parameters(), fused=True)
+    for _ in range(2):
+        model(torch.ones(1, 2**14)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def endless():
