@@ -13,6 +13,7 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml
+from simdist.results.compare import target_stops
 from simdist.results.reporting import html_report as reports
 from simdist.runs.retime import required_bandwidth
 from tests.engines.test_checkpoint_state import scenario
@@ -31,8 +32,9 @@ Call = Callable[..., tuple[int, str, str]]
 
 
 def report_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Skip the slow parts of reports, which other tests cover: figures and the fine bandwidth search."""
+    """Skip slow parts of reports that other tests cover: figures, most targets and the fine bandwidth search."""
     monkeypatch.setattr(reports, "draw_all", lambda *anything: [])
+    monkeypatch.setattr(target_stops, "MAX_GRID_STOPS", 2)
     monkeypatch.setattr(required_bandwidth, "BANDWIDTH_GRID", (1e6, 1e9))
     monkeypatch.setattr(required_bandwidth, "SEARCH_TOLERANCE", 1e4)
 

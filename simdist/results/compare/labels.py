@@ -114,7 +114,7 @@ def quote_label(label: str) -> str:
     >>> quote_label("Dion, rank 4"), quote_label("Dion (rank 4, bf16)")
     ('“Dion, rank 4”', 'Dion (rank 4, bf16)')
     """
-    return f"“{label}”" if re.search(r"[,;]|[.:] | (and|or) ", re.sub(r"\([^()]*\)", "", label)) else label
+    return f"“{label}”" if re.search(r"[,;.:] | (and|or) ", re.sub(r"\([^()]*\)", "", label)) else label
 
 
 def join_labels(labels: Iterable[str], conjunction: str = "and", limit: int | None = None) -> str:

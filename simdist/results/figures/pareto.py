@@ -76,7 +76,8 @@ def _arrange_panels(byte_panels: int, time_panels: int) -> tuple[Figure, list[Ax
         figure.clear()
         figure.set_figheight(5.2)
         rows = [["bytes 1", f"bytes {byte_panels}"], ["time 1", f"time {time_panels}"]]
-        panels = [*figure.subplot_mosaic(cast("Any", rows), sharey=True).values()]
+        gaps = {"hspace": 0.06, "wspace": 0.06}
+        panels = [*figure.subplot_mosaic(cast("Any", rows), sharey=True, gridspec_kw=gaps).values()]
     return figure, panels
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import warnings
 from collections.abc import Iterator
@@ -119,7 +120,7 @@ def _reflow_legend(figure: Figure, legend: Legend) -> float:
     handles: Any = legend.legend_handles
     labels = [text.get_text() for text in legend.get_texts()]
     look: Any = {"handlelength": min(legend.handlelength, 3.0), "handletextpad": 0.5, "columnspacing": 1.0}
-    for columns in range(min(len(labels), 5), 0, -1):
+    for columns in dict.fromkeys(math.ceil(len(labels) / rows) for rows in range(1, len(labels) + 1)):
         size = legend.get_texts()[0].get_fontsize()
         legend.remove()
         legend = figure.legend(handles, labels, loc="outside upper center", ncols=columns, fontsize=size, **look)
@@ -137,7 +138,7 @@ def _fit_labels(axes: Axes) -> None:
 
 def _wrap_text(text: Text, pixels: float) -> None:
     """Wrap a horizontal or vertical text until it is at most ``pixels`` long."""
-    lines = text.get_text().split("\n")
+    lines = re.sub(r" (?=\w?bit/s)", "\N{NO-BREAK SPACE}", text.get_text()).split("\n")
     for characters in range(max(map(len, lines)) - 1, 7, -2):
         extent = text.get_window_extent()
         if (extent.height if text.get_rotation() else extent.width) <= pixels:

@@ -64,7 +64,7 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
         time += f"; {join_labels((one for one in verdict.tied if one not in leaders), 'or', 3)} may be as fast"
     if (alone := comparison.one_site) and math.log(alone.seconds) <= best:
         own, others = _format_log_time(math.log(alone.seconds)), _name_methods(comparison, leaders)
-        rest = f"is fastest{where} ({own}), then {others} ({time})."
+        rest = f"is fastest{where} ({own}), ahead of {others} ({time})."
         return f"{quote_label(alone.method)} on one site alone", rest
     verb = "tie" if len(leaders) > 1 else "is fastest" if len(comparison.shown) > 1 else "reaches the target"
     return who, f"{verb}{where} ({time})."

@@ -136,13 +136,14 @@ def check_zoom(page, chart):
 
 def check_curves(page):
     chart = page.locator("#curves .drawn")
-    assert "10 Gbit/s (s, log scale)" in chart.text_content()
+    assert "(s, log scale)at 10 Gbit/s" in chart.text_content()
     page.get_by_label("log x-axis").uncheck()
     assert "log scale" not in chart.text_content()
     check_zoom(page, chart)
     page.get_by_label("log y-axis").check()
     assert "log scale" in chart.text_content()
     top = chart.evaluate("chart => chart.layout.yaxis.range[1]")
+    assert 3 < 10**top < 4
     page.get_by_label("from the first step").check()
     assert chart.evaluate("chart => chart.layout.yaxis.range[1]") > top
     final = 1 + 4 * sum(math.exp(-(0.02 + 0.001 * seed) * 200) for seed in range(5)) / 5

@@ -12,7 +12,7 @@ const literal = text => (text.match(/\S.{0,35}(?=\s|$)|\S{36}/gu) ?? [])
 const stroke = ({ color, dashes }) => ({ color, width: 2, dash: dashes.map(length => `${length}px`).join(",") || "solid" });
 const axis = (text, more) => ({ title: { text, standoff: 8 }, automargin: true, zeroline: false, showline: true, linecolor: "#777", gridcolor: "#e4e4e4", ...more });
 // Plotly would label all nine digits of a short log axis, and 20 as "2"
-const LOG = { type: "log", minorloglabels: "complete", exponentformat: "none", separatethousands: true, nticks: 6, tickangle: 0 };
+const LOG = { type: "log", minorloglabels: "complete", exponentformat: "none", separatethousands: true, nticks: 4 };
 const rule = (along, at, line, text, position) => ({
   type: "line", layer: "below", line, label: { text, font: { size: 11, color: "#555" }, ...position },
   ...along === "x" ? { xref: "paper", x0: 0, x1: 1, y0: at, y1: at } : { yref: "paper", y0: 0, y1: 1, x0: at, x1: at },
@@ -59,12 +59,12 @@ function plotTimes(box, { rates, styles }, stop, network, origin) {
     at && share(rate) - share(all[at - 1]) < 0.05 ? "" : format(RATES, rate), { textposition: "end", textangle: -90, xanchor: "right", yanchor: "bottom" }));
   return plot(box, traces, {
     xaxis: axis("Bandwidth per link (bit/s, log scale)", { ...LOG, tickformat: "~s", hoverformat: ".3~s" }),
-    yaxis: axis(`Simulated time (${unit}, log scale)<br>to ${literal(stop.goal)}`, LOG), hovermode: "x unified", uirevision: 1,
+    yaxis: axis(`Simulated time (${unit}, log scale)<br>to ${literal(stop.goal)}`, { ...LOG, nticks: 6 }), hovermode: "x unified", uirevision: 1,
     shapes: [rule("y", rates[network], { color: "rgba(0, 114, 178, 0.15)", width: 12 }, ""), ...crossovers],
   }, origin);
 }
 
-function plotCurves(box, { lines, loss, limits }, { over, logX, logY, whole, target, view }, origin) {
+function plotCurves(box, { lines, loss, limits }, { over, network, logX, logY, whole, target, view }, origin) {
   const [size, unit] = over.units ? chooseUnit(over.units, Math.max(...lines.flatMap(over.of))) : [1, ""];
   const traces = lines.flatMap((line, index) => {
     const x = over.of(line).map(value => value / size), shared = { x, mode: "lines", legendgroup: `method${index}` };
@@ -77,11 +77,11 @@ function plotCurves(box, { lines, loss, limits }, { over, logX, logY, whole, tar
     return line.half ? [edge(-1, "none"), edge(1, "tonexty"), mean] : [mean];
   });
   // unlike a range, these limits also hold after the reset button
-  const autorangeoptions = whole ? {} : { maxallowed: limits[1], ...limits[0] > 0 && { minallowed: limits[0] } };
+  const autorangeoptions = whole ? {} : { clipmax: Math.max(limits[1], (target ?? -Infinity) + (limits[1] - limits[0]) / 12), ...(!logY || limits[0] > 0) && { clipmin: limits[0] } };
   const notes = [unit, logX && "log scale"].filter(Boolean).join(", ");
   return plot(box, traces, {
     height: 400, uirevision: view, hoverdistance: 60,
-    xaxis: axis(over.title() + (notes && ` (${notes})`), { hoverformat: ",.4~r", ...logX ? LOG : { type: "linear", rangemode: "tozero" } }),
+    xaxis: axis(over.words + (notes && ` (${notes})`) + (network && `<br>at ${network}`), { hoverformat: ",.4~r", ...logX ? LOG : { type: "linear", rangemode: "tozero" } }),
     yaxis: axis(literal(loss) + (logY ? ", log scale" : ""), { autorangeoptions, ...logY ? LOG : { type: "linear" } }),
     // a pale band, because every dash pattern may belong to a method
     shapes: target === null ? [] : [rule("x", target, { color: "rgba(0, 0, 0, 0.14)", width: 5 }, `target ${+target.toPrecision(4)}`, { textposition: "start" })],

@@ -70,7 +70,7 @@ function showTargets(targets, target, bandwidth) {
   });
   if (targets.rates.length < 2) return;
   const title = make("b"), figure = make("figure", { id: "race" }, make("figcaption", {}, title)), chart = addChart(figure, "time_vs_bandwidth");
-  chart.after(make("figcaption", {}, "Lower is faster. Vertical gray lines mark where the fastest method changes."));
+  chart.after(make("figcaption", {}, "Lower is faster. Vertical gray lines mark where the fastest method changes; bars, if any, are 95% confidence intervals."));
   find("figures").prepend(...document.querySelectorAll(".overview > figure"));
   find("headline").before(figure);
   follow(() => {
@@ -84,11 +84,11 @@ function showCurves(box, curves, target, bandwidth) {
   if (!lines.some(line => line.loss.length)) return box.remove();
   const timed = lines.every(line => line.seconds.every(values => values.at(-1) !== 0));
   const axes = [
-    timed && { words: "simulated time", units: SECONDS, of: line => line.seconds[bandwidth.value], title: () => `simulated time, ${networks[bandwidth.value]}` },
+    timed && { words: "simulated time", units: SECONDS, of: line => line.seconds[bandwidth.value] },
     lines[0].slowLinkBytes && { words: "slow-link bytes", units: BYTES, of: line => line.slowLinkBytes },
     lines.every(line => line.bytes.at(-1) !== 0) && { words: "total bytes", units: BYTES, of: line => line.bytes },
     { words: "steps", of: line => line.steps },
-  ].filter(Boolean).map(each => ({ title: () => each.words, ...each }));
+  ].filter(Boolean);
   const pick = choice("Loss against", axes.map(each => each.words), draw);
   const ticks = ["log x-axis", "log y-axis", "from the first step"].map(words => tick(words, draw));
   const ends = lines.flatMap(line => line.seconds[0].slice(-1));
@@ -99,8 +99,9 @@ function showCurves(box, curves, target, bandwidth) {
 
   function draw() {
     const over = axes[pick.lastChild.value], [logX, logY, whole] = ticks.map(label => label.firstChild.checked);
-    const view = [over.title(), logX, logY, whole].join();  // the zoom is kept until this changes
-    plotCurves(chart, curves, { over, logX, logY, whole, view, target: data.targets?.stops[target.value].loss ?? curves.target }, origin);
+    const network = over.units === SECONDS ? networks[bandwidth.value] : "";
+    const view = [over.words, network, logX, logY, whole].join();  // the zoom is kept until this changes
+    plotCurves(chart, curves, { over, network, logX, logY, whole, view, target: data.targets?.stops[target.value].loss ?? curves.target }, origin);
   }
 }
 
