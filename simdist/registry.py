@@ -222,7 +222,7 @@ class Registry(Generic[T]):
             return self._import(name)
         if path := find_entry_point(self.kind, name):
             return self._import(path)
-        names = [*self._entries, *(other for kind, other, _ in list_entry_points() if kind == self.kind)]
+        names = [*self.names(), *(other for kind, other, _ in list_entry_points() if kind == self.kind)]
         known = f"one of {', '.join(names)}" if names else "module:Name or path/to/file.py:Name"
         raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, names)}")
 
