@@ -7,6 +7,8 @@ federated adversarial learning (arXiv 2208.03635), whose own algorithm is unconf
 the comparison shows what robust training costs, and not how robust the models are.
 """
 
+from typing import Any
+
 from torch import Tensor
 
 import simdist
@@ -49,7 +51,7 @@ def scenario() -> Scenario:
 
 def sweep() -> Sweep:
     wafl = {"name": "wafl", "gamma": 2.0, "step_size": 0.25, "iterations": 5}
-    methods = {"PGD": {}, "WAFL": {"schedule": wafl}, "FedAvg": {"schedule": {"name": "fedavg"}}}
+    methods: dict[str, Any] = {"PGD": {}, "WAFL": {"schedule": wafl}, "FedAvg": {"schedule": {"name": "fedavg"}}}
     return Sweep(name="federated-pgd", base=scenario(), methods=methods)
 
 

@@ -9,6 +9,7 @@ faster than the authors' 0.9998 to suit a short run. State is in frozen paramete
 """
 
 from copy import deepcopy
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -97,7 +98,12 @@ def scenario() -> Scenario:
 
 def sweep() -> Sweep:
     plain, sam = {"workload.model": Classifier}, {"name": "sam", "lr": 0.1, "base": {"name": "sgd", "momentum": 0.9}}
-    methods = {"SAF": {}, "MESA": {"workload.model": MESA}, "SGD": plain, "SAM": {**plain, "optimizer": sam}}
+    methods: dict[str, Any] = {
+        "SAF": {},
+        "MESA": {"workload.model": MESA},
+        "SGD": plain,
+        "SAM": {**plain, "optimizer": sam},
+    }
     return Sweep(name="saf-mesa", base=scenario(), methods=methods)
 
 

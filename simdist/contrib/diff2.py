@@ -34,7 +34,8 @@ class DIFF2(FederatedSchedule):
 
     At a restart, clients send the mean of their examples' clipped gradients, and otherwise that of the clipped changes
     since the last step. A trusted server adds noise, sums these, and runs the scenario's optimizer. Without
-    ``workload.partition``, and for text, a client's examples are one batch. No epsilon is reported.
+    ``workload.partition``, and for text, a client's examples are one batch. No epsilon is reported. The noise grows
+    with the last step's length, so few examples make it diverge unless ``difference_clip`` or the rate is small.
 
     Bytes: The model down and a gradient up, for every client in every step.
 

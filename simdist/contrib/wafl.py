@@ -14,6 +14,7 @@ class WAFL(FederatedSchedule):
 
     Each input x is replaced by z, which starts at x and repeats ``z += step_size (grad_z loss - gamma (z - x))``.
     Inputs must be floating-point, so text does not work. ``train_loss`` is at z, and validation uses clean inputs.
+    The defaults are the authors' for MNIST. If the loss does not fall, raise ``gamma`` and lower ``step_size``.
 
     Bytes: As ``fedavg``.
 
