@@ -98,12 +98,8 @@ def scenario() -> Scenario:
 
 def sweep() -> Sweep:
     plain, sam = {"workload.model": Classifier}, {"name": "sam", "lr": 0.1, "base": {"name": "sgd", "momentum": 0.9}}
-    methods: dict[str, Any] = {
-        "SAF": {},
-        "MESA": {"workload.model": MESA},
-        "SGD": plain,
-        "SAM": {**plain, "optimizer": sam},
-    }
+    methods: dict[str, Any] = {"SAF": {}, "MESA": {"workload.model": MESA}}
+    methods |= {"SGD": plain, "SAM": {**plain, "optimizer": sam}}
     return Sweep(name="saf-mesa", base=scenario(), methods=methods)
 
 

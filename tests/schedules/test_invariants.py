@@ -176,7 +176,9 @@ SHARDED = {
 
 def compose(name):
     mesh = (CASES[name].changes or {}).get("mesh", {"replicas": REPLICAS})
-    return COMPOSED if name in SHARDED else {**COMPOSED, "mesh": {**mesh, "shards": 1}}
+    straggler = min(2, mesh["replicas"] * mesh.get("stages", 1) - 1)
+    unsharded = {"mesh": {**mesh, "shards": 1}, "compute": {**DEVICE, "speeds": {straggler: 0.25}}}
+    return COMPOSED if name in SHARDED else COMPOSED | unsharded
 
 
 def configure(name, **changes):
