@@ -12,12 +12,11 @@ from simdist.commands.list_command import CATALOG_FILE, render_catalog
 from simdist.commands.reference_combinations import describe_combinations, render_combinations
 from simdist.commands.reference_entries import format_settings, format_table, render_docstring, render_entries
 from simdist.named_config import ComponentKind
-from simdist.optimizers.torch_bridge.adapter import TorchOptimizer
 from simdist.registry import Registry, get_doc_summary
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
 from simdist.scenario.launch_settings import ScriptSettings
 from simdist.scenario.privacy import NOISE
-from simdist.scenario.schema_docs import describe_settings
+from simdist.scenario.schema_docs import describe_settings, describe_torch_adapter
 from simdist.timing.compute.settings import STRAGGLERS
 
 #: Component families: chapter title, scenario key and kind.
@@ -99,13 +98,12 @@ Set under `launch`. A [launched script](launch.md) also takes `name`, `label`, `
 
 def render_pages() -> dict[str, str]:
     """Return the Markdown source of each page of methods, by file name."""
-    adapter = [key for key in describe_settings(TorchOptimizer) if key.name not in OPTIMIZER.base.model_fields]
     pages = {
         "optimizers.md": [
             _OPTIMIZERS,
             *_render_methods(OPTIMIZER.load_registry(), OPTIMIZER.base, "optimizer"),
             _TORCH,
-            format_settings(adapter),
+            format_settings(describe_torch_adapter()),
         ],
         "schedules.md": [_SCHEDULES, *_render_methods(SCHEDULE.load_registry(), SCHEDULE.base, "schedule")],
         "aggregation.md": [
