@@ -193,7 +193,7 @@ def test_links_without_sensible_numbers_are_refused(edge: dict[str, Any], messag
         ({"mtu": 0}, "number above zero"),
         ({"mtu": 52}, "mtu 52 .*header_bytes 52.*payload"),
         ({"header_bytes": -1}, "zero or more"),
-        ({"duplex": "simplex"}, "'full' or 'half'"),
+        ({"duplex": "simplex"}, "full, half"),
         ({"host_bandwidth_shared": "1GB/s"}, "'1GB/s'.*'8Gbit/s'"),
         ({"host_bandwidth_per_worker": "900GB/s"}, "'900GB/s'.*'3.6Tbit/s'.*NVLink"),
         ({"host_bandwidth_per_worker": 0}, "above zero"),

@@ -66,5 +66,5 @@ def test_zeros_of_padding_stay_where_they_are() -> None:
 
 @pytest.mark.parametrize("wrong", [{"sign_of_zero": -1}, {"sign_of_zero": 0.5}, {"momentum": 1.0}])
 def test_useless_settings_are_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=rf"(?s){next(iter(wrong))}.*(number|0 or 1)"):
+    with pytest.raises(ValueError, match=rf"(?s){next(iter(wrong))}.*(number|0, 1)"):
         Signum(lr=0.1, **wrong)
