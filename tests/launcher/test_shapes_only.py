@@ -153,6 +153,19 @@ def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
+def test_periodic_steps_over_a_curve_equal_a_real_launch_of_that_length(tmp_path):
+    (tmp_path / "log.txt").write_text("step 41 loss 3.0\n")
+    curve = {"shapes_only": True, "losses": tmp_path / "log.txt", "loss_pattern": r"step (\d+) loss (\S+)"}
+    short, whole = (
+        simdist.launch(WITHOUT_DATA, ["periodic"], workers=4, out=tmp_path / str(steps), max_steps=steps, **options)
+        for steps, options in ((6, curve), (41, {}))
+    )
+    assert short.steps.sent_bytes_total.tolist() == whole.steps.sent_bytes_total.tolist()
+    assert short.steps.simulated_seconds.tolist() == pytest.approx(whole.steps.simulated_seconds.tolist(), rel=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_loop_that_waits_for_a_value_fails_with_its_line(tmp_path):
     with pytest.raises(ProgramError, match=locate("while error")):
         simdist.launch(WITHOUT_DATA, ["endless"], workers=1, out=tmp_path / "run", shapes_only=True)

@@ -41,8 +41,9 @@ class FileGuard:
             (builtins, ("open",), self._open_file),
             (io, ("open",), self._open_file),
             (os, ("open",), self._open_descriptor),
-            (os, ("remove", "unlink", "truncate", "rmdir"), self._delete),
-            (shutil, ("rmtree",), self._delete),
+            (os, ("remove", "unlink", "truncate", "rmdir", "utime", "chmod"), self._change),
+            (os, ("mkdir",), self._make_folder),
+            (shutil, ("rmtree",), self._change),
             (os, ("rename", "replace"), self._move),
             (os, ("symlink", "link"), self._link),
         ]
@@ -63,7 +64,7 @@ class FileGuard:
         except (OSError, TypeError, ValueError):
             return False
         is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
-        is_state = name.endswith(".lock") or name.startswith(("/proc/", "/sys/"))
+        is_state = name.endswith((".lock", ".incomplete")) or name.startswith(("/proc/", "/sys/"))
         return is_file and not is_state and min(status.st_mtime_ns, status.st_ctime_ns) < self._start
 
     def find_shadow(self, path: Any) -> str | None:
@@ -107,13 +108,17 @@ class FileGuard:
             path = self._redirect(path, bool(flags & (os.O_WRONLY | os.O_RDWR)), bool(flags & os.O_TRUNC))
         return original(path, flags, *args, **kwargs)
 
-    def _delete(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+    def _change(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
         if kwargs.get("dir_fd") is not None:  # within rmtree, which has been checked
             original(path, *args, **kwargs)
         elif self.is_protected(path):
             self.divert(path)
         else:
             original(self.find_shadow(path) or path, *args, **kwargs)
+
+    def _make_folder(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if not (os.fsdecode(path) in self.spared and os.path.isdir(path)):  # the script believes that it is gone
+            original(path, *args, **kwargs)
 
     def _move(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         if shadow := self.find_shadow(src):
@@ -122,7 +127,7 @@ class FileGuard:
             self.divert(src)
         elif self.is_protected(dst):
             shadow = self.divert(dst)
-            with suppress(IsADirectoryError):  # the new folder keeps its temporary name
+            with suppress(IsADirectoryError, FileNotFoundError):  # a new folder or link keeps its temporary name
                 shutil.copyfile(src, shadow)
                 _remove(src)
         else:

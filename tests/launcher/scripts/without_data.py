@@ -13,6 +13,7 @@ from safetensors.torch import save_file
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 from torch.utils.data import DataLoader
 
 import simdist
@@ -50,10 +51,18 @@ def check_values(model, loss):
     assert next(iter(DataLoader([0], collate_fn=lambda batch: torch.ones(2**21).sum()))) == 2**21
     with torch.inference_mode():
         assert model(torch.ones(3, WIDTH))[torch.tensor([True, False, True])].shape == (2, WIDTH)
+    check_checkpointing_policy()
     if dist.get_rank() == 0:
         change_files(model.state_dict())
     dist.barrier()
     model.load_state_dict(torch.load("new.pt"))
+
+
+def check_checkpointing_policy():
+    seen, x = [], torch.ones(1, 1, 4, 8, requires_grad=True)
+    contexts = create_selective_checkpoint_contexts(lambda context, op, *args, **kwargs: bool(seen.append(op)))
+    checkpoint(nn.functional.scaled_dot_product_attention, x, x, x, use_reentrant=False, context_fn=lambda: contexts)
+    assert torch.ops.aten._scaled_dot_product_flash_attention.default in seen
 
 
 def change_files(state):
@@ -70,9 +79,11 @@ def change_files(state):
     for name in ("old/log", "new.log"):
         with Path(name).open("a") as file:
             file.write("loss")
+    Path("old/deleted").touch()
     Path("old/deleted").unlink()
     Path("old").rename("older")
     shutil.rmtree("old")
+    Path("old").mkdir()
 
 
 def ordinary():
@@ -105,6 +116,16 @@ def sharded():
         model(torch.ones(1, 2**14)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
+
+
+def periodic():
+    model = nn.Linear(2**10, 2**10)
+    optimizer = torch.optim.SGD(model.parameters())
+    for step in itertools.count(1):
+        model(torch.ones(2**10)).sum().backward()
+        optimizer.step()
+        if step % 3 == 0:
+            dist.all_reduce(model.weight.data)
 
 
 def endless():
