@@ -106,7 +106,7 @@ def test_of_many_runs_some_are_named(write_run, tmp_path: Path) -> None:
     for seed in range(9):
         write_run(str(seed), settings={"seed": seed}, cut=100, status="failed", val_every=10)
     [notice] = list_warnings(find_runs([tmp_path]))
-    assert re.search(r"AdamW, seed 5 \(failed .*\) and 3 more", notice)
+    assert re.search(r"“AdamW, seed 5 \(failed .*\)” and 3 more", notice)
 
 
 def test_notices_are_on_the_page_and_on_stderr(write_run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,6 +17,7 @@ from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.figures.comparison import FIGURE_BUILDERS
+from simdist.results.io.perfetto import LINK_LOAD_KEY
 from simdist.results.reporting import html_report
 from simdist.results.reporting.explorer_data import build_explorer_data
 from simdist.results.reporting.headline import build_headline_table, state_conclusion, state_winner
@@ -57,7 +58,7 @@ def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
                 f"{label[0]}{seed}", sent=sent, floor=floor, rate=rate, retimed=(1e7, 1e10), settings=settings
             )
             (folder / "trace.json").write_text(
-                json.dumps({"traceEvents": events, "otherData": {"load": {"a->b": 40.0}}})
+                json.dumps({"traceEvents": events, "otherData": {LINK_LOAD_KEY: {"a->b": 40.0}}})
             )
             summary = json.loads((folder / "summary.json").read_text())
             (folder / "summary.json").write_text(json.dumps({**summary, "bottleneck_bytes_per_step": sent}))

@@ -396,7 +396,7 @@ def test_the_report_prints_draws_and_saves_the_tables(tmp_path: Path, capsys: py
     assert "Bandwidth needed" in printed
     assert re.search(r"SGD \+ asynchronous is not .*arrival order", " ".join(printed.split()))
     page = (tmp_path / "sweep" / "report.html").read_text()
-    assert "SGD + asynchronous is omitted" in page
+    assert "SGD + asynchronous is not in the table" in page
     table = tabulate_utilization(find_runs([tmp_path / "sweep"]), {"network.latency": "1us"})
     (row,) = table.rows
     figures = tmp_path / "sweep" / "figures"
