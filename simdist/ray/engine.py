@@ -3,6 +3,9 @@
 The actors step their workers themselves and exchange tensors directly (see ``socket_transport.py``); the driver
 receives one result per step. Actors use one thread by default, and sums follow a fixed pairwise tree over all workers,
 so results are bitwise identical to those of the single-process ``inline`` engine for any number of actors.
+
+Actors do not use gloo, because its ports cannot be chosen for a firewall, and a blocked connection hangs until the
+process group's timeout.
 """
 
 from __future__ import annotations
@@ -24,7 +27,6 @@ from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
-from simdist.errors import SimdistError
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
@@ -77,7 +79,7 @@ class BlockActor(Actor):
             workers, resolver = self._workers(make_wiring(), seed)
             self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
             self.block.start()
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return None
 
@@ -102,7 +104,7 @@ class BlockActor(Actor):
         self.broken = True
         try:
             outcome = self.block.step(step)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         self.broken = False
         return outcome if self.me == 0 else None
@@ -111,7 +113,7 @@ class BlockActor(Actor):
         """Return the serialized state of this actor's workers."""
         try:
             return self.block.save(self.blocks[self.me])
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
@@ -125,7 +127,7 @@ class BlockActor(Actor):
 
         try:
             self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return None
 
@@ -133,7 +135,7 @@ class BlockActor(Actor):
         """Return the full model parameters on actor 0, and None on other actors."""
         try:
             params = self.block.parameters()
-        except SimdistError as error:
+        except Exception as error:
             return WorkerFailure(error)
         return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 

@@ -20,6 +20,7 @@ from typer.main import get_command
 
 from simdist.commands import script_entry
 from simdist.commands.cli import app
+from simdist.commands.init_command import METHOD_FILE
 from simdist.commands.shell_completion import scenario_keys
 from simdist.registry import load_file
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
@@ -31,8 +32,8 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.launch_settings import configure_launch
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
-from tests.pages.blocks import BLOCKS, PAGES, ROOT, SHELLS, Block, commands, inline_commands
-from tests.pages.not_run import FINE_TUNING, NOT_RUN, reason
+from tests.pages.blocks import BLOCKS, FINE_TUNING, PAGES, ROOT, SHELLS, Block, commands, inline_commands
+from tests.pages.not_run import NOT_RUN, reason
 from tests.pages.workspace import CUT, SHOWN, key_of, populate
 
 KINDS = (*SHELLS, "python", "yaml", "text")
@@ -81,6 +82,8 @@ def validate_command(words: list[str]) -> None:
         assert set(rest) <= set(targets), words
     elif program == "python" and rest[0].startswith("scenarios/") and "simdist.main(" in (ROOT / rest[0]).read_text():
         _validate_simdist_command(_expand_scenario_command(rest))
+    elif words == ["python", "method.py"]:  # `simdist init --method` writes it; see test_init_method.py
+        assert rest == [str(METHOD_FILE)]
     elif "python" in words:
         _validate_script_command(words[words.index("python") + 1 :])
     else:
@@ -206,7 +209,7 @@ def test_every_yaml_block_has_a_reader() -> None:
     [
         pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
-        if block.language == "python" and block.page != FINE_TUNING
+        if block.language == "python" and block not in FINE_TUNING
     ],
 )
 def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,4 +221,7 @@ def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monke
     monkeypatch.syspath_prepend(workspace)  # a codec is found again by its module
     sys.modules.pop("shown", None)  # an earlier block's module
     (workspace / "shown.py").write_text(f"from custom_model import *\n{re.sub(*CUT, block.text)}", encoding="utf-8")
-    assert runpy.run_path("shown.py", run_name="shown")["scenario"]().workers == 4
+    names = runpy.run_path("shown.py", run_name="shown")
+    assert names["scenario"]().workers == 4
+    if "def study(" in block.text:
+        assert names["study"]().methods

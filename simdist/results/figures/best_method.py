@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,9 @@ from matplotlib.patches import Patch
 from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.ranking import Ranking
+from simdist.results.figures.print_width import (
+    estimate_text_share,
+)
 from simdist.results.figures.style import (
     GRAY,
     LINE_STYLES,
@@ -36,6 +40,21 @@ HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++", "**", "OO")
 PALE, FAINT = 0.85, "#bbbbbb"
 #: background for text on hatched regions
 BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
+UNTESTED_NOTE = "Leads are not tested for significance, which needs two seeds in common."
+
+
+def describe_shades(ranking: Ranking) -> str:
+    """Return the caption's sentence on significance, which mentions only the shades that the map has."""
+    test = "(95%, paired by seed, pointwise)"
+    if not ranking.tested:
+        return UNTESTED_NOTE
+    if _has_both_shades(ranking):
+        return f"Saturated colors mark a significant lead over every other method {test}, and pale colors any other."
+    return f"{'Every' if ranking.significant.any() else 'No'} lead is significant {test}."
+
+
+def _has_both_shades(ranking: Ranking) -> bool:
+    return bool(0 < ranking.significant.sum() < (ranking.leader >= 0).sum())
 
 
 @with_style
@@ -68,7 +87,8 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     axes.grid(False)
     axes.set_ylim(found.targets[0], found.targets[-1])
     axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
-    entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
+    if _has_both_shades(ranking):
+        entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
     add_legend_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
@@ -76,6 +96,8 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
 @with_style
 def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     """Draw which method reaches the target loss first at each bandwidth, with a row for each worker count."""
+    if not any(ranking.tested for _, ranking in found.values()):  # otherwise no row would name a method
+        found = {at: (rates, replace(one, tied=np.zeros_like(one.tied))) for at, (rates, one) in found.items()}
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
     styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
@@ -88,7 +110,7 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
             bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GRAY, "linewidth": 0.7}
             axes.barh(row, span.high - span.low, left=span.low, height=0.8, **bar_style)
             text = span.method or "no clear winner"
-            if len(text) * 0.0145 <= math.log(span.high / span.low) / math.log(right / left):
+            if estimate_text_share(text) <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
@@ -116,8 +138,8 @@ def _label_region(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
     """Write a method's name in its region of the plot, at the point farthest from the border, if the name fits."""
     from scipy.ndimage import binary_erosion, distance_transform_edt
 
-    # a character is about 1/70 of the axes' width, and a text line 1/16 of their height
-    size = math.ceil(where.shape[0] / 16), math.ceil(len(name) * 0.0145 * where.shape[1])
+    # a text line is about 1/16 of the axes' height
+    size = math.ceil(where.shape[0] / 16), math.ceil(estimate_text_share(name) * where.shape[1])
     clearance = distance_transform_edt(np.pad(where, 1))[1:-1, 1:-1] * binary_erosion(where, np.ones(size))
     if clearance.any():
         best = np.argwhere(clearance >= 0.95 * clearance.max())  # take the middle of an elongated region

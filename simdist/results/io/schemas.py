@@ -77,6 +77,21 @@ class StoredRepetition(FileSchema):
     sampled: bool
 
 
+class StoredMemory(FileSchema):
+    """Schema of ``peak_memory`` in the ``summary.json`` of a launch with ``--shapes-only``."""
+
+    in_use_bytes: Count
+    reserved_bytes: Count
+
+
+class StoredPrivacy(FileSchema):
+    """Schema of ``privacy`` in ``summary.json``: the run's guarantee, or the reason why it has none."""
+
+    epsilon: Amount | None = None
+    delta: Amount = 0.0
+    reason: str = ""
+
+
 class Summary(FileSchema):
     """Schema of ``summary.json``."""
 
@@ -94,8 +109,10 @@ class Summary(FileSchema):
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None
     step_seconds: Amount | None = None
+    peak_memory: StoredMemory | None = None
     imported_losses: ImportedLosses | None = None
     repetition: StoredRepetition | None = None
+    privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
     global_batch: Count = 0
     notes: list[str] = Field(default_factory=list)

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import math
 import textwrap
+from functools import partial
 from itertools import groupby
 
-import numpy as np
-
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.confidence_intervals import mean_interval, paired_difference
-from simdist.results.compare.labels import join_words
-from simdist.results.compare.ranking import Verdict, rank_methods
-from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
+from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
-from simdist.results.compare.warnings import describe_revisions
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
     TIE_TOLERANCE,
@@ -28,6 +25,7 @@ from simdist.results.summary_tables.base import (
     size_text,
 )
 from simdist.results.summary_tables.comparison import STEP_NOTE, Row, describe_one_site, to_target_cell
+from simdist.results.summary_tables.privacy import add_epsilon_column
 
 _GAP = "  "
 #: method names are wrapped rather than squeezed below this many columns
@@ -42,7 +40,7 @@ def state_conclusion(comparison: Comparison) -> str:
     """
     count = len(comparison.shown)
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
-    if describe_revisions(comparison.runs):
+    if comparison.mixes_revisions:
         scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
     if comparison.lacks_losses:
         return f"{scope}{_describe_steps(comparison)}. No loss was recorded; {_describe_bytes(comparison)}."
@@ -50,6 +48,26 @@ def state_conclusion(comparison: Comparison) -> str:
     if alone := describe_one_site(comparison):
         times = f"{alone}. Across sites: {times}"
     return f"{scope}{times}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
+
+
+def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
+    """Return who reaches the target first on ``comparison.timed_networks[at]``, and the rest of the statement."""
+    leaders, verdict = _find_leaders(comparison, at), comparison.time_ranking.at(at)
+    if not leaders or verdict is None:
+        return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
+    who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
+    where, time = _describe_span([comparison.timed_networks[at][0]]), _format_log_time(best)
+    if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
+        time += f", a significant lead{' across sites' if comparison.one_site else ''}"
+        time += "" if comparison.well_tuned else " for these settings"
+    elif _is_doubtful(comparison, verdict, leaders):
+        time += f"; {join_labels((one for one in verdict.tied if one not in leaders), 'or', 3)} may be as fast"
+    if (alone := comparison.one_site) and math.log(alone.seconds) <= best:
+        own, others = _format_log_time(math.log(alone.seconds)), _name_methods(comparison, leaders)
+        rest = f"is fastest{where} ({own}), ahead of {others} ({time})."
+        return f"{quote_label(alone.method)} on one site alone", rest
+    verb = "tie" if len(leaders) > 1 else "is fastest" if len(comparison.shown) > 1 else "reaches the target"
+    return who, f"{verb}{where} ({time})."
 
 
 def build_headline_table(comparison: Comparison) -> Table:
@@ -64,7 +82,7 @@ def build_headline_table(comparison: Comparison) -> Table:
         ]
         for method in comparison.shown
     ]
-    title = f"Final {comparison.final_kind} loss and bytes per step"
+    title, alone = f"Final {comparison.final_kind} loss and bytes per step", None
     if target.exists and comparison.has_simulated_time:
         title = f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.goal}"
         alone = comparison.one_site
@@ -91,7 +109,9 @@ def build_headline_table(comparison: Comparison) -> Table:
             for row, seconds in zip(rows, comparison.step_seconds[place].values(), strict=True):
                 row.append(Cell(seconds_text(seconds), seconds))
         return Table("headline", title, header, rows, note).select_columns({*header} - {"final loss"})
-    return Table("headline", title, header, rows, note).mark_origin(comparison.origin)
+    runs = {method.label: method.runs for method in comparison.shown}
+    groups = [*runs.values(), *([runs[alone.method]] if alone else [])]
+    return add_epsilon_column(Table("headline", title, header, rows, note), groups).mark_origin(comparison.origin)
 
 
 def format_headline_table(comparison: Comparison, width: int = 100) -> str:
@@ -129,31 +149,22 @@ def _describe_times(comparison: Comparison) -> str:
         return f"There is no target loss, because {target.rule}"
     if not comparison.has_simulated_time:
         return "Times are not compared, because a run took no simulated time"
-    goal, networks = target.goal, [*comparison.networks]
-    found = log_seconds_to_targets(
-        comparison.shown, np.array([target.loss]), [*comparison.networks.values()], target.curve
-    )
-    logs = {label: {seed: one[0] for seed, one in by_seed.items()} for label, by_seed in found.items()}
-    means = {label: np.mean([*by_seed.values()], axis=0) for label, by_seed in logs.items()}
-    reaching = [label for label, mean in means.items() if np.isfinite(mean).all()]
+    goal, networks = target.goal, [name for name, _ in comparison.timed_networks]
+    logs, means, reaching = comparison.network_log_times, comparison.mean_log_times, comparison.reaching
     every_seed = " with every seed" if comparison.seeds > 1 else ""
     if not reaching:
         return f"No method reaches {goal}{every_seed}"
     if len(reaching) == 1:
         times = [
-            geomean_cell(mean_interval([means[reaching[0]][at]]), TIME_SCALES).text + _describe_span([networks[at]])
+            _format_log_time(means[reaching[0]][at]) + _describe_span([networks[at]])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
-        who = f"Only {reaching[0]} reaches {goal}{every_seed}," if rivals else f"{reaching[0]} reaches {goal}"
+        name = quote_label(reaching[0])
+        who = f"Only {name} reaches {goal}{every_seed}," if rivals else f"{name} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
-    ranking = rank_methods(logs, comparison.final_losses)
-
-    def find_leaders(at: int) -> list[str]:
-        best = min(means[label][at] for label in reaching)
-        return [label for label in reaching if means[label][at] - best < TIE_TOLERANCE]
-
+    ranking, find_leaders = comparison.time_ranking, partial(_find_leaders, comparison)
     regimes = [
         (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
     ]
@@ -167,7 +178,8 @@ def _describe_times(comparison: Comparison) -> str:
         ).mean
         if gain >= TIE_TOLERANCE:
             where = f" at {span[0]}" if len(span) > 1 else ""
-            text += f" ({geomean_cell(mean_interval([gain]), RATIO_SCALES).text} as fast as {other}{where})"
+            ratio = geomean_cell(mean_interval([gain]), RATIO_SCALES).text
+            text += f" ({ratio} as fast as {quote_label(other)}{where})"
     # Between the two ends, only the widest regime is named; the figure shows the others.
     widest = sorted(regimes[1:-1], key=lambda regime: -len(regime[1]))[:1]
     for leaders, span in [*widest, *regimes[1:][-1:]]:
@@ -178,6 +190,17 @@ def _describe_times(comparison: Comparison) -> str:
         where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
         text += f", but {'the leads are' if len(regimes) > 1 else 'the lead is'} not significant{where}"
     return text
+
+
+def _find_leaders(comparison: Comparison, at: int) -> list[str]:
+    """Return the methods that tie for the shortest time to the target on the network with the index ``at``."""
+    means = {label: comparison.mean_log_times[label][at] for label in comparison.reaching}
+    best = min(means.values(), default=math.inf)
+    return [label for label, mean in means.items() if mean - best < TIE_TOLERANCE]
+
+
+def _format_log_time(log_seconds: float) -> str:
+    return geomean_cell(Interval(log_seconds, math.nan, 1), TIME_SCALES).text
 
 
 def _describe_losses(comparison: Comparison) -> str:
@@ -191,7 +214,7 @@ def _describe_losses(comparison: Comparison) -> str:
     if len(comparison.shown) == 1:
         return f"The {loss} is {value}"
     if sum(not method.lacks_loss(comparison.final_kind) for method in comparison.shown) == 1:
-        return f"The {loss} of {verdict.leader} is {value}"
+        return f"The {loss} of {quote_label(verdict.leader)} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
     if _is_doubtful(comparison, verdict, leaders):
         value += ", not significant"
@@ -214,7 +237,7 @@ def _describe_bytes(comparison: Comparison) -> str:
     leaders, other = [label for label in sizes if label not in others], _choose_reference(comparison, others)
     return (
         f"{_name_methods(comparison, leaders)} send{'s' if len(leaders) == 1 else ''} the fewest {kind} bytes "
-        f"({size_text(fewest)} per step, against {size_text(sizes[other])} for {other})"
+        f"({size_text(fewest)} per step, against {size_text(sizes[other])} for {quote_label(other)})"
     )
 
 
@@ -232,7 +255,7 @@ def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[
 def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:
     if len(labels) == len(comparison.shown) > 2:
         return "All methods" if starts_sentence else "all methods"
-    return join_words(labels, limit=3)
+    return join_labels(labels, limit=3)
 
 
 def _describe_span(networks: list[str]) -> str:
