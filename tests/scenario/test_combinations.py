@@ -175,6 +175,8 @@ def test_documented_table_is_current():
 )
 def test_unsupported_feature_is_rejected_with_working_advice(name, feature):
     base, changes = BASES[name], EXAMPLES[feature]
+    if feature == "shards":
+        changes = {**changes, "mesh.workers": 2 * base.mesh.replicas * base.mesh.stages}
     if feature == "outer_modes":
         field = next(key for key in ("outer", "server", "diloco") if hasattr(base.schedule, key))
         changes = {f"schedule.{field}".replace("diloco", "diloco.outer"): AVERAGED_DOG}
