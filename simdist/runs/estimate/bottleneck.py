@@ -2,6 +2,9 @@
 
 The limit is found by retiming the step with one constraint removed at a time. Comparing link loads would be cheaper,
 but a busy link does not delay the step if its transfers overlap with compute.
+
+The tightest of the rates and the TCP window is credited with their joint saving. If directions or sites differ, their
+four lowest rates are relieved in turn.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The list of a sweep's failed points, in which a fault in the user's code appears once."""
+"""The list of a sweep's failed points, in which each distinct error appears once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def format_failures(failed: Iterable[PointOutcome]) -> str:
     """Return an indented entry for each failure. Points that raised the same error at the same line share one."""
     groups: dict[tuple[str, ...], tuple[str, list[str]]] = {}
     for outcome in failed:
-        message, key = outcome.message, [outcome.point.name]
+        message, key = outcome.message, [outcome.message]
         if LOCATION_PREFIX in message:
             # The rest concerns the folder of one point.
             message = message.partition("\nresults up to step ")[0].replace("\n", "\n  ")

@@ -303,11 +303,14 @@ def run_points(
         the outcome of each point, in order.
     """
     outcomes: dict[str, PointOutcome] = {}
+    first_failed: dict[str, Point] = {}
 
     def note(outcome: PointOutcome) -> None:
         outcomes[outcome.point.name] = outcome
-        point = outcome.point
-        board.end(_get_title(point), 0 if outcome.status == "skipped" else point.scenario.steps, str(outcome))
+        point, text = outcome.point, str(outcome)
+        if outcome.status == "failed" and (first := first_failed.setdefault(outcome.message, point)) is not point:
+            text = f"failed: the same error as {_get_title(first)}"
+        board.end(_get_title(point), 0 if outcome.status == "skipped" else point.scenario.steps, text)
 
     todo = [point for point in all_points if point.name not in ready]
     board.expect(len(all_points), sum(point.scenario.steps for point in todo))
