@@ -36,7 +36,7 @@ def main() -> None:
     mesh = init_device_mesh("cuda", (dist.get_world_size(),))
     torch.manual_seed(0)
     config = LlamaConfig(**LLAMA3_8B, num_hidden_layers=args.layers, use_cache=False)
-    model = LlamaForCausalLM(config)  # type: ignore[no-untyped-call]
+    model = LlamaForCausalLM(config)
     for module in (*model.model.layers, model):
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4, fused=True)

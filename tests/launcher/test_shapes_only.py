@@ -41,8 +41,8 @@ def locate(text):
     ("styles", "options", "processes"),
     [
         pytest.param(TOGETHER, {}, 6, id="together"),
-        *((style, {}, 3) for style in ("ddp", "fsdp1", "fsdp2", "hsdp", "diloco")),
-        ("tensor", {}, 4),
+        *((style, {}, 3) for style in ("ddp", "fsdp1", "fsdp2", "hsdp")),
+        *((style, {}, 4) for style in ("tensor", "diloco")),  # with the root of the last rank's group
         ("pipeline", {"max_steps": 2, "wire": {"send": "int8", "all_gather": "int8"}}, 4),
         ("handwritten_pipeline", {"max_steps": 2}, 6),
         ("unequal_groups", {}, 8),

@@ -231,11 +231,11 @@ def _resolve_masks(op: Any, args: Sequence[Any]) -> tuple[Any, Sequence[Any]]:
     """Return a call with the same output shape, in which masks that have data are replaced by their indices."""
     aten = torch.ops.aten
     if op is aten.masked_select.default:
-        x, mask = torch.broadcast_tensors(*args)  # type: ignore[no-untyped-call]  # torch leaves it without types
+        x, mask = torch.broadcast_tensors(*args)
         op, args = aten.index.Tensor, (x, [mask])
     if op is not aten.index.Tensor:
         return op, args
-    indices = []
+    indices: list[Tensor | None] = []
     for index in args[1]:
         is_mask = index is not None and index.dtype is torch.bool and get_value(index) is None
         indices += index.nonzero().unbind(1) if is_mask else [index]

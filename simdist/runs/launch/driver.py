@@ -100,9 +100,9 @@ def launch_script(
     for note in summary["notes"]:
         log(note)
     kept = f"{len(recorder.steps)} steps are saved in {folder}"
-    if spec.shapes_only and spec.max_steps is None and not recorder.steps:
-        kept += "; with --shapes-only the script has to end first, which --max-steps N brings forward"
     if status == "interrupted":
+        if spec.shapes_only and not recorder.steps:
+            kept += "; --shapes-only saves them when the script ends, so shorten it with --max-steps"
         raise KeyboardInterrupt(f"interrupted; {kept}")
     if status == "failed":
         raise ProgramError(f"{outcome.error}\n{kept}")
