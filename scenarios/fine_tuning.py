@@ -8,7 +8,7 @@
     python scenarios/fine_tuning.py --set workload.model=distilbert/distilgpt2 --set workload.pretrained=true \\
       --set workload.config={} --set optimizer.lr=5e-5 --set workload.batch=1 --set steps=20
 
-The trained model is saved in RUN/model, which `from_pretrained` loads (docs/how_to/fine_tuning.md).
+The trained model is saved in RUN/model, which `from_pretrained` loads (docs/models.md).
 Requires `pip install 'simdist-testbed[transformers]'`.
 """
 

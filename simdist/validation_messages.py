@@ -18,7 +18,7 @@ from simdist.url_redaction import redact
 CUSTOM_ERROR_TYPE = "simdist_problem"
 
 
-class SettingsError(InputError, ValidationError):  # type: ignore[misc]
+class SettingsError(InputError, ValidationError):
     """The :class:`InputError` of a constructor. It is also pydantic's error, which earlier releases raised."""
 
     @classmethod

@@ -119,7 +119,11 @@ DOORS: dict[str, tuple[str, ...]] = {
     "jinja2": ("simdist/results/reporting/html_report.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
     "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
-    "transformers": ("simdist/workloads/hugging_face.py", "simdist/workloads/gpu_kernels/substitution.py"),
+    "transformers": (
+        "simdist/workloads/hugging_face.py",
+        "simdist/workloads/gpu_kernels/substitution.py",
+        "scenarios/scripts/*.py",
+    ),
     "peft": ("simdist/workloads/lora.py",),
     "datasets": ("simdist/files/table_reader.py",),
     "PIL": ("simdist/workloads/data/image_folder.py",),

@@ -33,7 +33,7 @@ def load(*places: str | Path) -> Run | Study:
 
 
 def export(runs: Run | Study | str | Path | Sequence[str | Path], to: str | Sequence[str]) -> None:
-    """Export finished runs to experiment trackers (docs/tracking.md).
+    """Export finished runs to experiment trackers (docs/run_folder.md).
 
     Args:
         runs: a run, a study, or folders that contain runs.

@@ -62,7 +62,7 @@ def run(
         on_step: callback that receives each row of ``steps.parquet`` after its step. It can return True to stop the
             run, a dict of numbers to add as columns, or a pair of both. It does not affect the numerical results.
         track: experiment trackers to log to: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"``, or a list of
-            these (docs/tracking.md). A tracker failure prints a warning and does not affect the run.
+            these (docs/run_folder.md). A tracker failure prints a warning and does not affect the run.
         progress: whether to show a progress bar.
         ray_address: address of the Ray cluster to attach to when the engine is ``ray``.
         trust: whether to run code that is stored in the folder of a saved scenario (SECURITY.md).

@@ -23,7 +23,12 @@ from simdist.testing.invariants import CHECKS, ByteFormula, Case, NotApplicable
 from simdist.user_frames import describe_error
 
 #: The scenario key of each kind of method.
-_KEYS = {Rule: "optimizer", Codec: "wire.grads", Aggregation: "compression.replicas", Schedule: "schedule"}
+_KEYS: dict[type[Any], str] = {
+    Rule: "optimizer",
+    Codec: "wire.grads",
+    Aggregation: "compression.replicas",
+    Schedule: "schedule",
+}
 #: (replicas, shards). Three shards do not divide the model's rows, so the last one is padded.
 _MESHES = ((4, 1), (2, 3))
 _MIN_STEPS, _MAX_STEPS = 4, 200
@@ -107,7 +112,7 @@ def check_method(
     base = method if isinstance(method, Scenario) else Scenario.from_dict(_BASE)
     changes = given if whole else {**_place_method(method), **given}
     has_mesh = whole or any(key.partition(".")[0] == "mesh" for key in given)
-    sizes = meshes or (() if has_mesh else _MESHES)
+    sizes: Sequence[tuple[int, ...]] = meshes or (() if has_mesh else _MESHES)
     left_out = {*skip, *([] if ray else ["ray"])}
     report, rejections = CheckReport(type(method).__name__), []
     for size in sizes or [()]:

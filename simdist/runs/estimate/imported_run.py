@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +21,7 @@ from simdist.results.io.schemas import Column
 from simdist.runs.estimate.core import RunEstimate, build_meta_task, count_global_batch
 from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.whole_run import list_custom_methods, plan_whole_run
+from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.replay_result import ReplayResult
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
@@ -92,7 +92,7 @@ def import_run(scenario: Scenario) -> ImportedRun:
     last = max(max(curve.train, default=0), max(curve.validation, default=0))
     steps = scenario.losses.steps or last
     IMPORTED_STEP_LIMIT.check(steps, f"{curve.name} at {describe_batch(scenario, task.counted)}")
-    losses = {"train_loss": _spread(curve.train, steps), "val_loss": _spread(curve.validation, steps)}
+    losses = {"train_loss": spread_losses(curve.train, steps), "val_loss": spread_losses(curve.validation, steps)}
     if all(np.isnan(column).all() for column in losses.values()):
         raise InputError(f"steps: got {steps:,}, before the first loss in {curve.name}; expected up to {last:,}")
     scenario = override(scenario, {"steps": steps})
@@ -106,7 +106,7 @@ def import_run(scenario: Scenario) -> ImportedRun:
         "engine": "plan",
         "workers": scenario.workers,
         "steps": steps,
-        **_summarize_losses(losses, curve.name),
+        **summarize_losses(losses, curve.name),
         "loss_unit": scenario.workload.loss_unit,
         **times.summarize(),
         **dict.fromkeys(("wall_seconds", "params_sha256", "peak_rss_bytes")),
@@ -137,24 +137,6 @@ def _read_curve(scenario: Scenario, task: Task) -> LossCurve:
         raise InputError(
             f"{error}. The plan has {describe_batch(scenario, task.counted)}; match the curve with {advice}"
         ) from error
-
-
-def _spread(losses: Mapping[int, float], steps: int) -> Column:
-    """Return losses by step as a column of shape [steps]. NaN marks a missing value, so divergence becomes infinity."""
-    rows, values = np.fromiter(losses, np.int64) - 1, np.fromiter(losses.values(), np.float64)
-    column = np.full(steps, np.nan)
-    column[rows[rows < steps]] = np.where(np.isfinite(values), values, np.inf)[rows < steps]
-    return column
-
-
-def _summarize_losses(losses: Mapping[str, Column], file: str) -> dict[str, Any]:
-    summary: dict[str, Any] = {"status": "done"}
-    for name, column in losses.items():
-        summary[f"final_{name}"] = None
-        for row in np.flatnonzero(~np.isnan(column))[-1:]:
-            summary[f"final_{name}_is"] = f"imported from {file}, at step {row + 1}"
-            summary |= {f"final_{name}": float(column[row])} if math.isfinite(column[row]) else {"status": "diverged"}
-    return summary
 
 
 def _list_limits(scenario: Scenario, recorded: RunEstimate, repetition: Repetition) -> list[str]:

@@ -26,6 +26,7 @@ from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, Memor
 from simdist.runs.estimate.memory_fields import summarize_memory
 from simdist.runs.estimate.stage_memory import track_stage_memory
 from simdist.scenario import torch_dtype
+from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.roofline import OPTIMIZER
 
 if TYPE_CHECKING:
@@ -46,8 +47,6 @@ PEAK_COMPONENT_LABELS = {
     "activations": "activations",
     "working": "working tensors",
 }
-#: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
-SAFETY_MARGIN = 1.16
 CHECKPOINTING_MODES: tuple[Checkpointing, ...] = get_args(Checkpointing)
 
 
