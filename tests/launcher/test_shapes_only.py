@@ -36,14 +36,14 @@ def locate(text):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["together"])
+@pytest.mark.exhaustive(keep=["encoded"])
 @pytest.mark.parametrize(
     ("styles", "options", "processes"),
     [
         pytest.param(TOGETHER, {}, 6, id="together"),
         *((style, {}, 3) for style in ("ddp", "fsdp1", "fsdp2", "hsdp")),
         *((style, {}, 4) for style in ("tensor", "diloco")),  # with the root of the last rank's group
-        ("pipeline", {"max_steps": 2, "wire": {"send": "int8", "all_gather": "int8"}}, 4),
+        pytest.param("pipeline", {"max_steps": 2, "wire": {"send": "int8", "all_gather": "int8"}}, 4, id="encoded"),
         ("handwritten_pipeline", {"max_steps": 2}, 6),
         ("unequal_groups", {}, 8),
         ("store_counter", {}, 8),
