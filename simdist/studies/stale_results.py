@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from simdist.errors import InputError
-from simdist.files.folder_format import find_run_folders
+from simdist.files.folder_format import check_folder, find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind, is_vacant
 from simdist.results.io.run_reader import TUNING_FILE
 from simdist.results.io.schemas import SavedScenario, read_json, read_yaml
@@ -69,6 +69,7 @@ def check_existing_tuning(tuning: TuningSettings, methods: Sequence[Candidate], 
     """
     if detect_folder_kind(out) != "tuning":
         return
+    check_folder(out)
     # The search would otherwise come upon stale trials one batch at a time.
     stale = {
         run.parent: mismatch
