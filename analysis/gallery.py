@@ -24,6 +24,8 @@ SHOWN = {
 }
 #: the rates at which a scenario is retimed for its figure
 BANDWIDTHS = {"custom_codec": ["1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s"], "federated_uplink": UPLOADS}
+#: the arguments of a figure; the tutorial shows a loss that both of its methods reach
+OPTIONS = {"custom_codec": {"target": 2.7}}
 
 
 def main() -> None:
@@ -35,7 +37,8 @@ def main() -> None:
         runs = simdist.sweep(ROOT / "scenarios" / f"{name}.py", out=out / name)
         if name in BANDWIDTHS:
             runs.retime(bandwidth=BANDWIDTHS[name])
-        getattr(runs.plot, figure)().figure.savefig(ROOT / "docs" / "images" / f"{name}.png", dpi=110)
+        axes = getattr(runs.plot, figure)(**OPTIONS.get(name, {}))
+        axes.figure.savefig(ROOT / "docs" / "images" / f"{name}.png", dpi=110)
     report_accuracy(out / "attacker_share")
 
 
