@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import types
 import typing
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any
 
 from pydantic import BaseModel, ValidationError
@@ -61,7 +61,8 @@ def describe_problems(error: ValidationError, model: type[BaseModel] | None) -> 
     """Return one line per problem, such as ``mesh.shards: got 0; expected a number above zero``."""
     lines = []
     for details in error.errors(include_url=False):
-        if details["type"] == "too_short" and len(details["input"]) >= details["ctx"]["min_length"]:
+        got, minimum = details["input"], details.get("ctx", {}).get("min_length")
+        if details["type"] == "too_short" and minimum and isinstance(got, Sized) and len(got) >= minimum:
             continue  # The errors of the individual items are already reported.
         key = ".".join(_keys(model, details["loc"]))
         message = _message(model, details)
@@ -74,7 +75,7 @@ def _message(model: type[BaseModel] | None, found: ErrorDetails) -> str:
     kind, got, context = found["type"], found["input"], found.get("ctx", {})
     if kind == CUSTOM_ERROR_TYPE:
         return str(context["message"])
-    if kind == "value_error":
+    if kind == "value_error" and "error" in context:  # a PydanticCustomError of this type has only a message
         return str(context["error"])
     if kind == "extra_forbidden":
         *outer, key = found["loc"]
@@ -84,7 +85,7 @@ def _message(model: type[BaseModel] | None, found: ErrorDetails) -> str:
     if kind == "literal_error":
         known = [text.strip("'") for text in context["expected"].replace(" or ", ", ").split(", ")]
         return f"got {truncated_repr(got)}; expected one of {', '.join(known)}.{suggest(truncated_repr(got), known)}"
-    if kind == "too_short":
+    if kind == "too_short" and "min_length" in context:
         return f"got {truncated_repr(got)}; expected a length of at least {context['min_length']}"
     if kind in _EXPECTED:
         return f"got {truncated_repr(got)}; expected {_EXPECTED[kind]}"

@@ -40,7 +40,6 @@ class AdaMomentum(Rule):
 
     elementwise: ClassVar[bool] = True
     operations: ClassVar[float] = 14.0
-    supports_stacking: ClassVar[bool] = True
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         return _State(torch.zeros_like(x), torch.zeros_like(x), stack.counter(x))

@@ -44,7 +44,6 @@ class MedianClip(Rule):
     mu: PositiveFloat = 0.5
 
     operations: ClassVar[float] = 7.0
-    supports_stacking: ClassVar[bool] = True
 
     @model_validator(mode="after")
     def _reject_unused_mu(self) -> "MedianClip":

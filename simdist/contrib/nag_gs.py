@@ -38,7 +38,6 @@ class NAGGS(Rule):
 
     elementwise: ClassVar[bool] = True
     operations: ClassVar[float] = 6.0
-    supports_stacking: ClassVar[bool] = True
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         return _State(torch.zeros_like(x))

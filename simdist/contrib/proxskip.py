@@ -41,7 +41,6 @@ class ProxSkip(LocalSchedule):
     probability: PositiveFraction = 0.2
     maximize: tuple[str, ...] = ()
 
-    supports_stacking: ClassVar[bool] = True
     conflicts: ClassVar[Conflicts] = {"stateful": "derives its control variates from steps of plain SGD"}
 
     def synchronizes(self, seed: int, step: int) -> bool:

@@ -59,7 +59,6 @@ class PSPS(Rule):
 
     needs_closure: ClassVar[bool] = True
     operations: ClassVar[float] = 11.0
-    supports_stacking: ClassVar[bool] = True
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         zeros = torch.zeros_like(x, dtype=torch.promote_types(x.dtype, torch.float32))

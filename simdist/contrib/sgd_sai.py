@@ -32,7 +32,7 @@ class SGDSaI(Rule):
     Deviations: The formula is that of AnonymousAlethiometer/SGD_SaI; the paper's text is unconfirmed, and
     ``pytorch_optimizer:SGDSaI`` is another update. A tensor of n elements whose first gradient is constant gets ``s =
     sqrt(n)``, about what a gradient with mean zero gives. In the authors' code, a single element gets ``|g| / eps``,
-    and a zero gradient, as of LoRA's A, freezes its tensor.
+    and a zero gradient, as of LoRA's A, freezes its tensor. Their weight decay defaults to 0.01, and ours to 0.
 
     Checked against: Five recorded steps of the authors' code, and a closed form (``tests/contrib/test_optimizers.py``).
 
@@ -46,7 +46,6 @@ class SGDSaI(Rule):
     eps: PositiveFloat = 1e-8
 
     operations: ClassVar[float] = 6.0
-    supports_stacking: ClassVar[bool] = True
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> _State:
         dims = len(stack.shape)

@@ -14,12 +14,13 @@ from __future__ import annotations
 import glob
 import importlib.util
 import os
+import pkgutil
 import shlex
 import site
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -77,7 +78,7 @@ def check_import_allowed(where: str, path: str, *, called: bool = False) -> None
             location.is_relative_to(folder) for location in locations for folder in gate.blocked_folders
         ) and not (called and _is_installed(where)):
             return
-    if any(f".{name}" in gate.allowed and is_entry_point_for(name, path) for _, name, _ in list_entry_points()):
+    if _is_loaded_by_entry_point(gate, where, path):
         return
     if path not in gate.blocked:
         gate.blocked.append(path)
@@ -87,6 +88,20 @@ def check_import_allowed(where: str, path: str, *, called: bool = False) -> None
             f"you trust it, specify it explicitly: --set {shlex.quote(f'KEY={path}')}"
         )
     raise InputError(f"got {path!r}, code that came with the scenario; expected --trust if you trust it")
+
+
+def _is_loaded_by_entry_point(gate: ImportPolicy, where: str, path: str) -> bool:
+    """Return whether ``path`` is the class of an entry point that the user named, and runs no further module."""
+    for _, name, target in list_entry_points():
+        if f".{name}" in gate.allowed and is_entry_point_for(name, path):
+            if path == target:
+                return True
+            # A package may export the class from another module, but the saved scenario must not choose which.
+            with suppress(Exception):  # The package can raise anything.
+                pkgutil.resolve_name(target)
+            if where in sys.modules:
+                return True
+    return False
 
 
 def check_script_allowed(file: Path | None, directory: Path, args: Iterable[str], command: str) -> None:

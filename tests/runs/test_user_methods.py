@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from pydantic import ValidationError
+from pydantic import Field, ValidationError, field_validator
+from pydantic_core import PydanticCustomError
 
 import simdist
+from simdist.commands.catalogue import list_components
 from simdist.errors import InputError
+from simdist.files.import_trust import block_scenario_imports
 from simdist.optimizers import SAM, AdamW
-from simdist.registry import load_file
+from simdist.registry import Registry, load_file
 from simdist.runs import code_hash
 from simdist.scenario.overrides import override
 from simdist.scenario.stacking import list_per_worker_methods
@@ -146,11 +149,28 @@ def test_nested_classes_run_per_worker(changes, names):
     assert list_per_worker_methods(simdist.Scenario(**SMALL | changes)) == names
 
 
+def test_no_built_in_class_declares_stacking_for_its_subclasses():
+    assert [name for name, cls in list_components() if getattr(cls, "supports_stacking", False)] == []
+
+
+class Validated(AdamW):
+    ranks: tuple[int, ...] = Field((2,), min_length=1)
+
+    @field_validator("ranks")
+    @classmethod
+    def _reject_odd(cls, ranks):
+        if ranks[0] % 2:
+            raise PydanticCustomError("value_error", "expected an even rank")
+        return ranks
+
+
 @pytest.mark.parametrize(
     ("cls", "fields", "location"),
     [
         (AdamW, {"lr": -1}, ("lr",)),
         (AdamW, {"lr": 1, "beta": 0.9}, ("beta",)),
+        (Validated, {"lr": 1, "ranks": [3]}, ("ranks",)),
+        (Validated, {"lr": 1, "ranks": iter(())}, ("ranks",)),
         (simdist.Scenario, SMALL | {"optimizer": "adam_w"}, ("optimizer", "name")),
         (simdist.Scenario, SMALL | {"mesh": {"shards": "x"}}, ("mesh", "shards")),
     ],
@@ -217,3 +237,23 @@ def test_entry_point_is_imported_only_when_it_is_asked_for(call, tmp_path, monke
     assert "spokes" in call("list", "hub")[1]
     assert "missing" in call("run", "r", "--set=optimizer=broken")[2]
     del sys.modules["lab_methods"]
+
+
+def test_naming_an_entry_point_allows_no_other_module_of_its_package(tmp_path, monkeypatch):
+    files = {
+        "lab-1.dist-info/METADATA": "Name: lab\nVersion: 1\n",
+        "lab-1.dist-info/entry_points.txt": "[simdist.topologies]\nhub = lab:Hub\n",
+        "lab/__init__.py": "from lab.networks import Hub",
+        "lab/networks.py": "class Hub: ...",
+        "lab/script.py": "class Hub: ...",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    with block_scenario_imports(["hub"]):
+        assert Registry("topology").get("lab.networks:Hub").__name__ == "Hub"
+        with pytest.raises(InputError, match=r"lab\.script:Hub"):
+            Registry("topology").get("lab.script:Hub")
+    assert "lab.script" not in sys.modules
+    del sys.modules["lab"], sys.modules["lab.networks"]
