@@ -71,7 +71,10 @@ class FedCurriculum(FederatedSchedule):
         return min(size, max(1, int(round(size * (self.start + (1 - self.start) * progress), 6))))
 
     def review(self, job: Job) -> list[str]:
-        return super().review(job) + ClientExamples.review(job)
+        notes = super().review(job) + ClientExamples.review(job)
+        if self.order == "random" and self.scoring != "global":
+            notes.append("schedule.scoring: has no effect with the order 'random'")
+        return notes
 
     def program(self, job: Job) -> FederatedProgram:
         return _Program(job, self)

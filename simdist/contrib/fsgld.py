@@ -64,6 +64,8 @@ class FSGLD(FederatedSchedule):
         notes = super().review(job)
         if job.steps <= (fitting := self.clients * self.every):
             notes.append(f"steps: {self.name} only fits and uploads its surrogates in the first {fitting} steps")
+        if self.every == 1:
+            notes.append("schedule.every: one gradient has no variance, so the surrogates are zero; use more steps")
         if not (job.task.examples or job.task.data_shards):
             notes.append(f"schedule: the data has no known size, so {self.name} counts one example per client")
         return notes

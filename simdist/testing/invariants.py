@@ -220,10 +220,14 @@ def _check_retime(case: Case) -> str | None:
 
 def _check_sharding(case: Case) -> str | None:
     scenario = case.scenario
-    exact = isinstance(case.method, Rule) and case.method.averages_exactly and scenario.schedule.averages_exactly
+    if isinstance(case.method, Scenario):
+        raise NotApplicable("pass the optimizer itself in place of a scenario")
+    if not isinstance(case.method, Rule):
+        raise NotApplicable
+    exact = case.method.averages_exactly and scenario.schedule.averages_exactly
     lossy = any(value is not None for section in (scenario.wire, scenario.compression) for _, value in section)
     if not exact or lossy or not scenario.lockstep or scenario.mesh.shards == 1:
-        raise NotApplicable
+        raise NotApplicable("it needs several shards in lockstep, and gradients that are averaged exactly")
     changes = {"mesh.replicas": scenario.workers, "mesh.shards": 1}
     if deviation := case.measure_deviation(case.train(changes), changes):
         return (

@@ -85,6 +85,7 @@ def check_method(
     """Train a tiny decoder with a method for a few steps, and check the invariants that simdist's results rely on.
 
     The checks are listed in docs/write_a_method.md. They do not show that the method converges or matches a paper.
+    Only ``sent_bytes`` verifies how much is sent, and behavior that begins after a warm-up needs more ``steps``.
 
     Args:
         method: an instance of a class that is defined at the top level of a file. A codec is used as ``wire.grads``,

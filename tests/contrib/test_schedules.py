@@ -182,3 +182,11 @@ def test_fsgld_equals_a_plain_loop(exact, prior, monkeypatch):
 def test_unsuitable_settings_are_rejected(schedule, workload, message):
     with pytest.raises(InputError, match=message):
         train(workload, 1, 3, schedule=schedule)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "key"), [(fsgld.FSGLD(every=1), "every"), (FedCurriculum(order="random", scoring="both"), "scoring")]
+)
+def test_setting_that_disables_part_of_the_method_is_noted(schedule, key):
+    job = make_job(configure("teacher", 1, 2, schedule=schedule))
+    assert any(note.startswith(f"schedule.{key}:") for note in schedule.review(job))

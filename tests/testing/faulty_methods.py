@@ -66,6 +66,20 @@ class HiddenMomentum(Mean):
         return self.momenta[link.name, link.worker.index].clone()
 
 
+class MeasuredCost(Mean):
+    """Declares another cost in each run, as a benchmark in ``init`` would."""
+
+    flops: ClassVar[list] = []
+
+    def init(self, link, x):
+        self.flops[:] = [1e9 * next(CALLS)]
+        return x
+
+    async def mean(self, x, state, link):
+        await link.worker.compute(self.flops[0])
+        return await super().mean(x, state, link)
+
+
 class Normalized(Mean):
     """Correct for one worker only."""
 

@@ -6,7 +6,9 @@ import pytest
 
 from simdist.errors import InputError
 from simdist.optimizers import AdamW
+from simdist.scenario import Scenario
 from simdist.testing import CheckFailed, check_method
+from simdist.testing.invariants import CHECKS
 from tests.testing import faulty_methods as faulty
 
 SMALL = {"workload": {"name": "teacher", "matrices": 1}, "mesh.replicas": 2}
@@ -32,6 +34,7 @@ def test_correct_method_passes_and_reports_what_was_not_checked():
         (faulty.OwnScale(), {}, "replicas"),
         (faulty.Uncounted(), {}, "bytes"),
         (faulty.HiddenMomentum(), {}, "resume"),
+        (faulty.MeasuredCost(), {"steps": 1}, "retime"),  # with more steps, resuming finds it first
         (faulty.NormalizedOverWorkers(), {}, "stacked"),
         (faulty.ShardNorm(lr=0.1), {"mesh.replicas": 1, "mesh.shards": 2}, "sharding"),
         (faulty.SharedScale(), {}, "messages"),
@@ -46,6 +49,13 @@ def test_faulty_method_fails_its_check(method, settings, check):
         check_method(method, SMALL | settings)
     assert failure.value.check == check
     assert "simdist resume" not in str(failure.value)
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_report_says_if_sharding_was_not_checked(whole):
+    rule = faulty.ShardNorm(lr=0.1)
+    method = Scenario(steps=2, workload="teacher", optimizer=rule, mesh={"shards": 2}) if whole else rule
+    assert list(check_method(method, SMALL, skip=CHECKS.keys() - {"sharding"}).skipped) == ["sharding"]
 
 
 def test_wrong_closed_form_fails_with_both_counts():
