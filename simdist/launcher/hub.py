@@ -18,6 +18,7 @@ from simdist.launcher.protocol import Call, Exit, Failure, NoData, Outcome, Repl
 from simdist.launcher.shapes.roles import MissingRanksError
 from simdist.launcher.shapes.sample import RankSample, fill_absent
 from simdist.launcher.store_state import StoreState
+from simdist.user_frames import describe_error
 
 #: At most this many distinct problems are listed in an error.
 _MAX_LISTED = 4
@@ -195,7 +196,7 @@ class Hub:
             outputs = compute_outputs(calls, inputs, self._seed, number) if value is None else [None] * len(calls)
         except Exception as error:  # such as from a user's codec; the host must live to report it
             for place in places:
-                problem = f"called {describe_call(calls[place])}, which raised {type(error).__name__}: {error}"
+                problem = f"called {describe_call(calls[place])}, which raised {describe_error(error)}"
                 self._fail(members[place], problem)
             return
         reply: int | Reply = Reply.UNEQUAL_PARTS if any(calls[place].has_unequal_parts for place in places) else 0

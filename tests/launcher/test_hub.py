@@ -148,3 +148,15 @@ def test_the_arena_reuses_freed_memory_without_overlap():
     arena.free(first)
     assert arena.allocate(200) >= third + 1000
     assert arena.allocate(90) == first
+
+
+def test_an_exception_of_a_codec_names_the_users_line(monkeypatch):
+    def encode(*args):
+        raise ValueError("no scale")
+
+    monkeypatch.setattr("simdist.launcher.collectives.run_encoded", encode)
+    hub, _ = start_hub()
+    for rank in range(SIZE):
+        call(hub, rank, "all_reduce", detail="SUM", codec="int8")
+    line = f"test_hub.py, line {encode.__code__.co_firstlineno + 1}"
+    assert all(part in hub.conclude().error for part in ("ValueError: no scale", line))

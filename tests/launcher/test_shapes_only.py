@@ -15,7 +15,18 @@ from simdist.results.io.step_columns import TIME_COLUMNS
 
 STYLES, WITHOUT_DATA = (Path(__file__).with_name("scripts") / f"{x}.py" for x in ("parallel_styles", "without_data"))
 TOGETHER = "ddp fsdp2 hsdp tensor diloco pipeline"
-OLD_FILES = ("saved", "counters", "opened", "replaced", "safetensors", "log", "deleted", ".metadata")
+OLD_FILES = (
+    "saved",
+    "counters",
+    "opened",
+    "replaced",
+    "safetensors",
+    "log",
+    "deleted",
+    "scripted",
+    "archive",
+    ".metadata",
+)
 WEIGHTS = 2**34
 
 
@@ -67,6 +78,7 @@ def large(tmp_path_factory):
     (folder / "old").mkdir()
     for name in OLD_FILES:
         (folder / "old" / name).write_text("real")
+    (folder / "corpus").write_bytes(bytes(2**25))
     (folder / "curve.csv").write_text("tokens,val_loss\n5000,3.5\n10000,3.0\n")
     options = ["--shapes-only", "--max-steps=3", "--workers=32", "--over=compute.memory=80GB,1TB"]
     options += ["--losses=curve.csv", "--set=launch.tokens_per_step=10", "--set=network.latency=0"]
@@ -95,7 +107,7 @@ class TestLargeScript:
     def test_existing_files_are_unchanged_and_no_weights_are_written(self, large):
         folder = large.folder.parent
         assert {file.name: file.read_text() for file in (folder / "old").iterdir()} == dict.fromkeys(OLD_FILES, "real")
-        assert {file.name for file in folder.iterdir()} == {"old", "curve.csv", "run", "new.log"}
+        assert {file.name for file in folder.iterdir()} == {"old", "corpus", "curve.csv", "run", "new.log"}
         assert "old/saved" in " ".join(large.summary["notes"])
 
     def test_steps_repeat_over_the_curve_and_placeholders_are_no_losses(self, large):
@@ -146,8 +158,15 @@ def test_llama_3_8b_agrees_with_its_plan(tmp_path):
 @pytest.mark.slow
 def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
     with pytest.raises(ProgramError) as raised:
-        simdist.launch(WITHOUT_DATA, ["data_dependent"], workers=3, out=tmp_path / "run", shapes_only=True)
-    for text in ("scores > 0", "int(scores", "argmax(0)"):
+        simdist.launch(
+            WITHOUT_DATA,
+            ["data_dependent"],
+            workers=4,
+            settings={"launch.ranks": "all"},
+            out=tmp_path / "run",
+            shapes_only=True,
+        )
+    for text in ("scores > 0", "int(scores", "argmax(0)", "expert(out)"):
         assert locate(text) in str(raised.value)
 
 

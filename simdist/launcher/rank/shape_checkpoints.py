@@ -41,8 +41,9 @@ def _restore_storage(size: int, dtype: torch.dtype) -> Any:
 
 
 def replace_checkpoints(context: RankContext, guard: FileGuard) -> None:
-    """Patch ``torch.save``, ``torch.load``, distributed checkpoints and safetensors."""
+    """Patch ``torch.save``, ``torch.load``, TorchScript's files, distributed checkpoints and safetensors."""
     _replace_serialization(context, guard)
+    _skip_torchscript_files(guard)
     _skip_distributed_checkpoints(context)
     with suppress(ImportError):
         _replace_safetensors(importlib.import_module("safetensors.torch"), guard)
@@ -94,6 +95,16 @@ def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
 
     for module in (torch, torch.serialization):
         vars(module).update(save=save_shapes, load=load_lazily)
+
+
+def _skip_torchscript_files(guard: FileGuard) -> None:
+    """Keep the native writer, which bypasses the guard, from saving placeholders as a model that loads."""
+
+    def skip(module: Any, filename: str, *args: Any, **kwargs: Any) -> None:
+        Path(guard.divert(filename)).touch()
+
+    for name in ("save", "_save_for_mobile"):
+        setattr(torch._C.ScriptModule, name, skip)
 
 
 def _skip_distributed_checkpoints(context: RankContext) -> None:

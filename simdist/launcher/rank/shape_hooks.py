@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.data import dataloader
 
@@ -32,6 +33,7 @@ def install_shape_hooks(context: RankContext) -> Callable[[], ShapeReport]:
     guard.install()
     watch_resizing()
     _watch_reads(mode)
+    register_optimizer_step_post_hook(mode.check_gradients)
     _keep_loaders_real()
     _fuse_kernels()
     _replace_fake_mode()

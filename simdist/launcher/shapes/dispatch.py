@@ -6,6 +6,7 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from functools import cache
 from typing import Any, Literal, NoReturn
 
@@ -21,6 +22,7 @@ from simdist.launcher.shapes.memory import MemoryMeter, is_counted, is_on_host
 from simdist.launcher.shapes.placeholders import get_value, is_float, is_large, is_weight, set_value, to_meta
 from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.workloads.flops.zero_flop_ops import is_view
+from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 
 _Kind = Literal["view", "composite", "wrapper", "read", "like", "overwrite", "compute"]
 _CPU, _META = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU), torch.device("meta")
@@ -32,6 +34,8 @@ _VIEWS = ("_unsafe_view", "unsafe_split", "unsafe_split_with_sizes", "set_", "is
 _MAX_LIKE_ELEMENTS = 2**12
 #: A line that reads placeholders this often within one step is taken to be in an endless loop.
 _MAX_READS = 20_000
+#: If more of an optimizer's weights have no gradient after a branch on a placeholder, the branch has skipped them.
+_MAX_UNUSED_SHARE = 0.25
 
 
 class ShapeMode(TorchDispatchMode):
@@ -45,7 +49,7 @@ class ShapeMode(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
         self._context, self._shapes = context, MetaShapeCache(below_autograd=True)
         self.memory, self.reads = MemoryMeter(context.recorder), dict[str, None]()
-        self._trains, self._integer_read = False, ""
+        self._trains, self._integer_read, self._branch = False, "", ""
         self._read_counts = Counter[tuple[int, str]]()
 
     @classmethod
@@ -91,9 +95,24 @@ class ShapeMode(TorchDispatchMode):
         kind = float if is_float(x) else bool if x.dtype is torch.bool else int
         if kind is int:
             self._integer_read = line
-            if x.numel() > 1 and torch.is_grad_enabled() and _is_called_from("nn/modules/module.py"):
+        if kind is not float and torch.is_grad_enabled() and _is_called_from("nn/modules/module.py"):
+            self._branch = line
+            if kind is int and x.numel() > 1:
                 self._reject_shape("read sizes or indices that depend on the weights")
         return kind(get_value(x) or 0)
+
+    def check_gradients(self, optimizer: torch.optim.Optimizer, *arguments: Any) -> None:
+        """Fail if a placeholder has steered the forward pass around weights, as around experts without tokens."""
+        if not self._branch:
+            return
+        weights = [x for group in optimizer.param_groups for x in group["params"] if x.requires_grad]
+        unused = sum(x.numel() for x in weights if x.grad is None) / max(1, sum(x.numel() for x in weights))
+        if _MAX_UNUSED_SHARE < unused < 1:  # an optimizer may clear all gradients itself
+            self._context.hub.fail(
+                f"read a placeholder in the forward pass at {self._branch}, and had no gradient for {unused:.0%} of "
+                "its weights",
+                "no branch around experts with --shapes-only, and requires_grad=False for weights that are never used",
+            )
 
     def _run(
         self, op: Any, kind: _Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]
@@ -150,7 +169,8 @@ class ShapeMode(TorchDispatchMode):
             options["device"] = _META
         try:
             shaped, arguments = _resolve_masks(op, args) if unknown else (op, args)
-            meta = self._shapes.call(shaped, to_meta(arguments), options)
+            with grouped_mm_in_any_dtype(_META) if op._opname == "_grouped_mm" else nullcontext():
+                meta = self._shapes.call(shaped, to_meta(arguments), options)
         except Exception as error:
             if not unknown:
                 return NotImplemented

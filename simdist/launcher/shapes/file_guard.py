@@ -8,6 +8,7 @@ a temporary folder, which later reads of all ranks see. This prevents accidents,
 from __future__ import annotations
 
 import builtins
+import fcntl
 import functools
 import hashlib
 import io
@@ -15,6 +16,7 @@ import os
 import pathlib
 import shutil
 import stat
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -46,6 +48,11 @@ class FileGuard:
             (shutil, ("rmtree",), self._change),
             (os, ("rename", "replace"), self._move),
             (os, ("symlink", "link"), self._link),
+        ]
+        # These modules keep the ``open`` from the time of their import.
+        aliases = {"tarfile": "bltn_open", "bz2": "_builtin_open"}
+        wrappers += [
+            (sys.modules[name], (alias,), self._open_file) for name, alias in aliases.items() if name in sys.modules
         ]
         accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10's pathlib keeps its own references
         for owner, names, wrapper in wrappers:
@@ -94,10 +101,15 @@ class FileGuard:
             return path
         if os.fsdecode(path).startswith(("/dev/std", "/dev/fd/")) or not self.is_protected(os.path.realpath(path)):
             return path
-        with _open(shadow := self.divert(path), "wb") as copy:
-            if not truncates:
-                with _open(path, "rb") as source:
-                    shutil.copyfileobj(source, copy)
+        # All ranks may open one corpus for writing, as np.memmap does by default, and none must see half a copy.
+        with _open(os.path.join(self._scratch, START_FILE), "rb+") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not os.path.exists(shadow := self.divert(path)):
+                with _open(draft := f"{shadow}.draft", "wb") as copy:
+                    if not truncates:
+                        with _open(path, "rb") as source:
+                            shutil.copyfileobj(source, copy)
+                _replace(draft, shadow)
         return shadow
 
     def _open_file(self, original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:

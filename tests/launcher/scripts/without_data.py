@@ -4,8 +4,10 @@ import contextlib
 import itertools
 import shutil
 import sys
+import tarfile
 from pathlib import Path
 
+import numpy as np
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -51,7 +53,11 @@ def check_values(model, loss):
     assert next(iter(DataLoader([0], collate_fn=lambda batch: torch.ones(2**21).sum()))) == 2**21
     with torch.inference_mode():
         assert model(torch.ones(3, WIDTH))[torch.tensor([True, False, True])].shape == (2, WIDTH)
+    experts, ends = model.weight.view(2, WIDTH, -1), torch.tensor([4, 8], dtype=torch.int32)
+    assert torch._grouped_mm(torch.ones(8, WIDTH), experts, ends).dtype == torch.float32
     check_checkpointing_policy()
+    dist.barrier()
+    assert len(np.memmap("corpus")) == 2**25
     if dist.get_rank() == 0:
         change_files(model.state_dict())
     dist.barrier()
@@ -75,6 +81,8 @@ def change_files(state):
     torch.save(state, "draft")
     Path("draft").replace("old/replaced")
     save_file(state, "old/safetensors")
+    torch.jit.script(nn.Linear(2, 2)).save("old/scripted")
+    tarfile.open("old/archive", "w").close()
     dcp.save(state, checkpoint_id="old")
     for name in ("old/log", "new.log"):
         with Path(name).open("a") as file:
@@ -141,6 +149,11 @@ def data_dependent():
         scores[scores > 0]
     elif dist.get_rank() == 1:
         layer(scores[: int(scores.argmax())])
+    elif dist.get_rank() == 2:
+        layer.register_forward_hook(lambda module, args, out: expert(out) if (out.argmax(1) == 1).any() else out)
+        expert = nn.Linear(4, 4)
+        layer(scores).sum().backward()
+        torch.optim.SGD([*layer.parameters(), *expert.parameters()]).step()
     else:
         layer.register_forward_hook(lambda module, args, out: out.argmax(0).tolist())
         layer(scores)
