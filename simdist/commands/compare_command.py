@@ -14,7 +14,12 @@ from rich.console import Console
 from simdist.errors import InputError
 from simdist.results.compare.loss_metrics import lacks_loss
 from simdist.results.compare.timings import mean_step_seconds
-from simdist.results.compare.warnings import describe_mesh_changes, describe_revisions, describe_unused_settings
+from simdist.results.compare.warnings import (
+    describe_memory_shortages,
+    describe_mesh_changes,
+    describe_revisions,
+    describe_unused_settings,
+)
 from simdist.results.config_diff import diff_configs
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run, align_runs, read_retimed_run, read_run
@@ -59,7 +64,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     """
     first, second = align_runs([replace(_read(one), label="A"), replace(_read(other), label="B")])
     notices = describe_revisions([first, second]) + describe_mesh_changes([first, second])
-    notices += describe_unused_settings([first, second])
+    notices += describe_unused_settings([first, second]) + describe_memory_shortages([first, second])
     notices += [BUBBLES_NOTE] if has_pipeline([first, second]) else []
     notices += [
         f"The times of {run.label} are planned, and its losses were {describe_files([run.summary])}."

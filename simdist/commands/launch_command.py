@@ -93,6 +93,8 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
     """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
     where = f"{summary['workers']} workers at {format_rate(settings.network.bandwidth)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
+    if groups := summary.get("isolated_groups"):
+        lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
     if memory := summary.get("peak_memory"):
         capacity = f" of {format_size(memory['device_bytes'])}" if memory["device_bytes"] else ""
         used, reserved = (format_size(float(f"{memory[key]:.3g}")) for key in ("in_use_bytes", "reserved_bytes"))

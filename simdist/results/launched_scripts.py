@@ -9,6 +9,7 @@ from pathlib import PurePath
 from typing import Any
 
 from simdist.program.mesh_shape import parse_axis
+from simdist.units import format_size
 from simdist.url_redaction import redact
 
 #: Number of hexadecimal digits of a script's hash that identify its version in comparisons.
@@ -64,6 +65,15 @@ def _split_options(settings: Mapping[str, Any]) -> list[list[str]]:
         else:
             options.append([word])
     return options
+
+
+def describe_memory_shortage(summary: Mapping[str, Any]) -> list[str]:
+    """Return a note if the script of a launch with ``--shapes-only`` reserves more memory than its device has."""
+    memory = summary.get("peak_memory") or {}
+    if not (device := memory.get("device_bytes")) or memory["reserved_bytes"] <= device:
+        return []
+    needed = format_size(float(f"{memory['reserved_bytes']:.3g}"))
+    return [f"does not fit in memory ({needed} reserved of {format_size(device)} per worker)"]
 
 
 def merge_groups(axis: str) -> str:

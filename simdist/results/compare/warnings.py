@@ -22,6 +22,7 @@ from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.environment import latest_fingerprint
 from simdist.results.io.run_reader import Run
 from simdist.results.io.tuning_file import TuningRecord, quick_study_name
+from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.numerics import infer_revision, list_corrections
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 
@@ -41,7 +42,7 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
     Args:
         without_result: names of run folders under the same paths that have no results.
     """
-    messages = describe_revisions(runs)
+    messages = describe_revisions(runs) + describe_memory_shortages(runs)
     # A launched script's data is unknown, which does not make it different.
     trained = [run for run in runs if run.summary.get("engine") != "plan" and not run.launched]
     if split := _by_value(trained, lambda run: str(run.environment.get("data_sha256") or _UNKNOWN)[:12]):
@@ -90,6 +91,11 @@ def list_warnings(runs: Sequence[Run], without_result: Sequence[str] = ()) -> li
     if without_result:
         messages.append(f"Not finished, so not shown: {_join_names(without_result)}.")
     return messages
+
+
+def describe_memory_shortages(runs: Sequence[Run]) -> list[str]:
+    """Return a warning for the launched scripts that would run out of memory."""
+    return _attribute_notes({run: describe_memory_shortage(run.summary) for run in runs})
 
 
 def describe_unused_settings(runs: Sequence[Run]) -> list[str]:

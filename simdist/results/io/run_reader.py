@@ -228,6 +228,11 @@ class Run:
         """The steps that give a launched script's step time."""
         if self.imported:
             return SteadySteps(1, len(self.steps["step"]))
+        # The launch could tell its process groups apart, which the stored ledger cannot.
+        if (stored := self.summary.get("steady_steps")) and stored["first"] <= stored["last"] <= len(
+            self.steps["step"]
+        ):
+            return SteadySteps(stored["first"], stored["last"], stored["period"], stored.get("note"))
         table, path = self.ledger([*TRAFFIC_COLUMNS]), self.path / "ledger.parquet"
         numbers = {name: read_numeric_column(path, table, name, whole=True) for name in ("step", "payload_bytes")}
         columns = table.to_pydict() | {name: column.astype(int).tolist() for name, column in numbers.items()}

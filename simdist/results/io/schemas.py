@@ -77,11 +77,21 @@ class StoredRepetition(FileSchema):
     sampled: bool
 
 
+class StoredSteadySteps(FileSchema):
+    """Schema of ``steady_steps`` in the ``summary.json`` of a launch."""
+
+    first: Annotated[int, Field(ge=1)]
+    last: Count
+    period: Count | None
+    note: str | None = None
+
+
 class StoredMemory(FileSchema):
     """Schema of ``peak_memory`` in the ``summary.json`` of a launch with ``--shapes-only``."""
 
     in_use_bytes: Count
     reserved_bytes: Count
+    device_bytes: Amount | None = None
 
 
 class StoredPrivacy(FileSchema):
@@ -109,6 +119,7 @@ class Summary(FileSchema):
     exposed_comm_seconds_per_step: Amount | None = None
     hidden_comm_seconds_per_step: Amount | None = None
     step_seconds: Amount | None = None
+    steady_steps: StoredSteadySteps | None = None
     peak_memory: StoredMemory | None = None
     imported_losses: ImportedLosses | None = None
     repetition: StoredRepetition | None = None

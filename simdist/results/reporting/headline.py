@@ -12,6 +12,7 @@ from simdist.results.compare.confidence_intervals import Interval, mean_interval
 from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
+from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
     TIE_TOLERANCE,
@@ -40,6 +41,8 @@ def state_conclusion(comparison: Comparison) -> str:
     """
     count = len(comparison.shown)
     scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
+    if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
+        scope = f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory. {scope}"
     if comparison.mixes_revisions:
         scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
     if comparison.lacks_losses:

@@ -14,8 +14,9 @@ from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder
+from simdist.results.steady_steps import SteadySteps
 from simdist.runs.folder import summarize_run
-from simdist.runs.launch.headline import summarize_steps
+from simdist.runs.launch.headline import count_isolated_groups, summarize_steps
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.launch_settings import LaunchSettings
@@ -111,6 +112,10 @@ class LaunchFolder:
         }
         if summary["status"] == "done" and (note := summary.get("steady_steps", {}).get("note")):
             summary["notes"] = [*summary["notes"], note]
+        was_cut = summary["status"] == "done" and len(rows) == settings.launch.max_steps
+        if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:
+            note = f"{groups} groups of ranks never synchronized, so the step time is a lower bound; raise --max-steps"
+            summary |= {"isolated_groups": groups, "notes": [*summary["notes"], note]}
         recorder.check_not_moved()
         write_program(recorder.folder / "program.json", record.log, by_step=True)
         recorder.write(ledger, summary, None if running else trace, running=running)

@@ -8,7 +8,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.communication.ledger import Ledger
-from simdist.results.steady_steps import find_steady_steps
+from simdist.results.steady_steps import SteadySteps, find_steady_steps
+
+#: A transfer of at most this many bytes, or this many per rank, carries metrics or flags instead of a model.
+_MAX_METRIC_BYTES, _MAX_METRIC_BYTES_PER_RANK = 256, 16
 
 
 def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[str, Any]:
@@ -19,7 +22,10 @@ def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[s
     if not rows:
         return {"step_seconds": 0.0, "communication": []}
     columns: dict[str, Any] = ledger.columns()
-    steady = find_steady_steps(columns, len(rows))
+    # The column names all groups "workers". Those along one axis of a device mesh share their size and stride.
+    _, entries, indices = ledger.index_rows()
+    axes = [f"{x.group_size}/{x.workers[1] - x.workers[0]}" if len(x.workers) > 1 else x.axis for x in entries]
+    steady = find_steady_steps({**columns, "axis": [axes[index] for index in indices]}, len(rows))
     # The times in flight, apart for each time that a step counts.
     spans: dict[tuple[str, str], dict[int, list[tuple[float, float]]]] = defaultdict(lambda: defaultdict(list))
     sent, calls = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
@@ -45,6 +51,17 @@ def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[s
         "communication": sorted(kinds, key=lambda kind: -kind["seconds_per_step"]),
         "steady_steps": steady._asdict(),
     }
+
+
+def count_isolated_groups(ledger: Ledger, steady: SteadySteps) -> int:
+    """Return the number of sets of ranks that exchange nothing but metrics with each other in the steady steps."""
+    groups = {rank: frozenset([rank]) for rank in range(ledger.mesh.workers)}
+    for entry, count in ledger.count_transfers(steady.weigh):
+        limit = max(_MAX_METRIC_BYTES, _MAX_METRIC_BYTES_PER_RANK * entry.group_size)
+        if count and (entry.payload_bytes > limit or entry.purpose in ("grad_reduce", "activations")):
+            joined = frozenset[int]().union(*{groups[rank] for rank in entry.workers})
+            groups.update(dict.fromkeys(joined, joined))
+    return len(set(groups.values()))
 
 
 def _measure_union(intervals: list[tuple[float, float]]) -> float:

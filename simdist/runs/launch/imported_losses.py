@@ -64,10 +64,21 @@ def extend_launch(
             f"--losses: got {recorded} steps whose traffic does not repeat on all ranks; expected at least 3 steps and "
             f"two periods: raise --max-steps. {folder} has the launch without losses"
         )
+    if groups := summary.get("isolated_groups"):
+        raise InputError(
+            f"--losses: got {recorded} steps in which {groups} groups of ranks never synchronize; expected two "
+            f"periods: raise --max-steps, or let the script end by itself. {folder} has the launch without losses"
+        )
     if losses.steps < recorded:
         raise InputError(
             f"--losses: got {losses.steps} steps in {curve.name}; expected at least the {recorded} launched"
         )
+    # Steps with about equal traffic may still differ, as by an evaluation or the length of a batch.
+    period = next(
+        length
+        for length in range(period, steady.last - after + 1, period)
+        if all(own[after + length : steady.last] == own[after : steady.last - length] for own in steps)
+    )
     # The last step ends what is in flight, but it can only follow the step of the cycle that it followed in the script.
     ending = [recorded - 1] if (losses.steps - recorded) % period == 0 and steady.last < recorded else []
     repeats, left = divmod(losses.steps - after - len(ending), period)

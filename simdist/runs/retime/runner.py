@@ -17,6 +17,7 @@ from simdist.results.io.output_folder import detect_folder_kind, is_vacant, lock
 from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.stored_mesh import BUBBLES_NOTE
+from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
@@ -167,6 +168,7 @@ def retime_run(
     if source := describe_files([recorded.summary]):
         notes.append(f"Times are planned, and losses were {source}")
     notes += [f"{run.name}: {note}" for _, row in rows for note in describe_estimate(row.get("estimated_from_steps"))]
+    notes += [f"{run.name}: {note}" for _, row in rows for note in describe_memory_shortage(row)]
     if recorded.missing_costs:
         notes.append(f"{run.name}: {MISSING_COSTS_NOTE}")
     if not traced:

@@ -1,0 +1,73 @@
+"""The figures and warnings of launches with ``--shapes-only``, recorded here from hand-written steps."""
+
+from pathlib import Path
+
+import pytest
+
+import simdist
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
+from simdist.errors import InputError
+from simdist.launcher.protocol import DeviceMemory, Outcome, ShapeReport, StepRecord
+from simdist.results.compare.comparison import compare
+from simdist.results.io.run_reader import read_run
+from simdist.results.reporting.headline import state_conclusion
+from simdist.runs.launch import driver
+from tests.runs.resumed_runs import call
+
+__all__ = ["call"]
+
+PERIOD, INNER, OUTER = 5, 10**6, 10**5
+
+
+def start_ranks(spec, stdout):
+    """Stand in for DiLoCo on two sites of two ranks, which need 100 GB each and average their loss in every step."""
+    for step in range(1, spec.max_steps + 1):
+        for rank in range(4):
+            sizes = {f"workers[{rank & 2},{rank | 1}]": INNER, "workers": 4}
+            if step % PERIOD == 0:
+                sizes[f"workers[{rank & 1},{rank | 2}]"] = OUTER
+            ops = [ComputeOp(1e14 if "uneven" in spec.args and step % 2 else 1e12, purpose="forward")]
+            ops += [CollectiveOp("all_reduce", axis, "script", "", "fp32", size) for axis, size in sizes.items()]
+            waves = tuple((op, StreamOp(after=(1,) if index else ())) for index, op in enumerate(ops))
+            yield StepRecord(rank, step, waves, {})
+    yield Outcome(None, shapes=((0, ShapeReport(DeviceMemory(10**11, 10**11), (), (), ())),))
+
+
+@pytest.fixture
+def launch(call, monkeypatch):
+    monkeypatch.setattr(driver, "run_on_local_host", start_ranks)
+    Path("train.py").touch()
+    Path("curve.csv").write_text("step,val_loss\n20,4\n40,3\n")
+    return lambda steps, *args, **options: simdist.launch(
+        "train.py", args, workers=4, shapes_only=True, max_steps=steps, **options
+    )
+
+
+@pytest.mark.parametrize("steps", [PERIOD, 2 * PERIOD])
+def test_a_small_synchronization_between_sites_sets_the_period(launch, steps):
+    run = launch(steps)
+    assert run.summary["steady_steps"]["period"] == read_run(run.folder).steady_steps.period == PERIOD
+    assert run.summary["communication"][0]["sent_bytes_per_worker_per_step"] == INNER + 6 + OUTER / PERIOD
+    assert "isolated_groups" not in run.summary
+
+
+@pytest.mark.parametrize(("steps", "style"), [(2 * PERIOD, "even"), (2 * PERIOD + 2, "uneven")])
+def test_steps_over_a_curve_equal_a_launch_of_that_length(launch, steps, style):
+    short, whole = launch(steps, style, losses="curve.csv"), launch(40, style)
+    assert short.steps.sent_bytes_total.tolist() == whole.steps.sent_bytes_total.tolist()
+    assert short.summary["simulated_seconds"] == pytest.approx(whole.summary["simulated_seconds"])
+
+
+def test_steps_before_the_first_synchronization_are_a_lower_bound_and_fit_no_curve(launch, call):
+    assert "lower bound" in call("launch", "--shapes-only", "--workers=4", "--max-steps=3", "train.py")[1]
+    with pytest.raises(InputError, match=r"--losses: got 3 steps .* 2 groups"):
+        launch(3, losses="curve.csv")
+
+
+@pytest.mark.parametrize(("memory", "warns"), [("80GB", True), ("1TB", False)])
+def test_report_compare_and_retime_say_if_the_model_does_not_fit(launch, call, memory, warns):
+    folder = launch(3, settings={"compute.memory": memory}).folder
+    comparison = compare([folder])
+    texts = [state_conclusion(comparison), str(comparison.notices())]
+    texts += [str(call("compare", folder, folder)), str(call("retime", folder, "--set=network.latency=1ms"))]
+    assert ["does not fit" in text for text in texts] == [warns] * 4
