@@ -47,10 +47,13 @@ class WorkerFailure:
         """Describe ``error`` here, where it has a traceback, or re-raise it if the driver must find its cause."""
         if not isinstance(error, SimdistError) and (is_out_of_memory(error) or not is_from_user_code(error)):
             raise error
-        self.message = describe_error(error)
+        self.message, self.is_unexpected = describe_error(error), not isinstance(error, SimdistError)
         self.kind = type(error.with_message(self.message)) if isinstance(error, SimdistError) else ProgramError
 
-    def reraise(self) -> None:
+    def reraise(self, actor: int | None = None) -> None:
+        """Raise the error on the driver. An exception in user code names its actor, whose node may be the cause."""
+        if self.is_unexpected and actor is not None:
+            raise self.kind(f"a worker of Ray actor {actor} raised {self.message}")
         raise self.kind(self.message)
 
 
@@ -225,7 +228,7 @@ class ActorGroup:
                     raise
                 raise self._lost_error({actor: error, **self._find_dead_actors(0)}) from error
             if isinstance(value, WorkerFailure):
-                value.reraise()
+                value.reraise(actor)
         return [values[reference] for reference in references]
 
     def _convert_error(self, actor: int, cause: BaseException) -> SimdistError:
