@@ -56,7 +56,7 @@ class FedPCAProgram(FederatedProgram):
         super().__init__(job, settings)
         self.rho, self.manifold = settings.rho, settings.manifold
 
-    def init_memory(self, params: Values) -> Values:
+    def init_slot_memory(self, params: Values) -> Values:
         return {"u": params["basis"], "y": 0 * params["basis"], "t": 0 * params["basis"].T @ params["basis"]}
 
     async def train(self, worker: Worker, state: ClientState, step: int) -> tuple[ClientState, Report]:

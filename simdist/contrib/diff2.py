@@ -135,5 +135,5 @@ class _Program(FederatedProgram):
         change = self.outer.change(state.outer, self.layout.unstack(params))
         outer = await self.outer.apply(local, state.outer._replace(trained=old._replace(rules=rules)), change)
         radius = await self._find_radius(local, *map(self.layout.unstack, (outer.trained.params, old.params)))
-        total = self.init_memory(total) if ends else self._add_noise(total, self.scales[1] * radius, step + 1)
+        total = self.init_slot_memory(total) if ends else self._add_noise(total, self.scales[1] * radius, step + 1)
         return await super().finish_step(worker, state._replace(outer=outer, control=total), step, report)

@@ -85,7 +85,7 @@ class _Program(FederatedProgram):
         super().__init__(job, settings)
         self.settings = settings
 
-    def init_memory(self, params: Values) -> Values:
+    def init_slot_memory(self, params: Values) -> Values:
         return {} if self.settings.scoring == "global" else params
 
     async def train(self, worker: Worker, state: ClientState, step: int) -> tuple[ClientState, Report]:
@@ -107,4 +107,4 @@ class _Program(FederatedProgram):
         return state._replace(trained=trained, scratch=DynamicState(order=order)), report
 
     async def finish_round(self, worker: Worker, state: ClientState, change: Values) -> ClientResult:
-        return ClientResult(change, {}, self.init_memory(self.layout.unstack(state.trained.params)))
+        return ClientResult(change, {}, self.init_slot_memory(self.layout.unstack(state.trained.params)))

@@ -51,7 +51,7 @@ class FSGLD(FederatedSchedule):
     samples_once: ClassVar[bool] = False
     conflicts: ClassVar[Conflicts] = dict.fromkeys(("shards", "stateful", "stateful_server"), "runs one plain chain")
 
-    def select_clients(self, pool: ClientPool, round_index: int) -> list[int]:
+    def assign_slots(self, pool: ClientPool, round_index: int) -> list[int]:
         return [round_index % self.clients] if round_index < 2 * self.clients else pool.sample(round_index)
 
     def kind(self, step: int) -> Hashable:
@@ -83,11 +83,11 @@ class _Program(FederatedProgram):
 
     def __init__(self, job: Job, settings: FSGLD) -> None:
         initial = job.task.initial()
-        super().__init__(job, settings, self.init_memory({p.name: initial[p.name] for p in job.layout().moving}))
+        super().__init__(job, settings, self.init_slot_memory({p.name: initial[p.name] for p in job.layout().moving}))
         self.count, self.prior = settings.clients, settings.prior
         self.examples = job.task.examples or sum(job.task.shard_sizes(self.count))
 
-    def init_memory(self, params: Values) -> Values:
+    def init_slot_memory(self, params: Values) -> Values:
         return {name: x.new_zeros(2, *x.shape) for name, x in params.items()}
 
     def uploads_control(self, round_index: int) -> bool:

@@ -84,7 +84,7 @@ class FederatedSchedule(Periodic, Schedule, ABC):
     def count_data_holders(self, replicas: int) -> int:
         return self.clients or replicas - 1
 
-    def select_clients(self, pool: ClientPool, round_index: int) -> list[int]:
+    def assign_slots(self, pool: ClientPool, round_index: int) -> list[int]:
         """Return the client of each slot in a round (from 0); by default a uniform sample."""
         return pool.sample(round_index)
 
@@ -92,7 +92,7 @@ class FederatedSchedule(Periodic, Schedule, ABC):
         pool = ClientPool(job, self.clients, self.weighting)
         counts = [0] * len(pool.weights)
         for round_index, done in enumerate(range(0, job.steps, self.every)):
-            for client in self.select_clients(pool, round_index):
+            for client in self.assign_slots(pool, round_index):
                 counts[client] += min(self.every, job.steps - done)
         return counts
 
@@ -188,7 +188,7 @@ class FederatedProgram(ReplicaProgram, ABC):
     def __init__(self, job: Job, settings: FederatedSchedule, control: Values | None = None) -> None:
         if control and job.mesh.shards > 1:
             raise InputError(f"mesh.shards: got {job.mesh.shards}; expected 1 for schedule {settings.name!r}")
-        self.every, self._select_clients = settings.every, settings.select_clients
+        self.every, self._assign_slots = settings.every, settings.assign_slots
         self.pool = ClientPool(job, settings.clients, settings.weighting)
         super().__init__(job, settings.averages("shards", job).exempt_server(self.pool.slots))
         self.layout = self.replica.layout
@@ -204,7 +204,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         # An override may call ``train`` twice in a step, or with step counters of its own.
         self._stacks_steps = type(self).train is FederatedProgram.train and _is_plain_step(self.replica.job)
 
-    def init_memory(self, params: Values) -> Values:
+    def init_slot_memory(self, params: Values) -> Values:
         """Return a client's ``memory`` before its first round, given the model that it received."""
         return _zeros(params, self.has_memory)
 
@@ -256,7 +256,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         if worker.mesh.replicas.index == SERVER:
             control = self._control or _zeros(params, self.has_control)
             return ServerState(self.outer.attach(local, trained), control, DynamicState())
-        control, memory = _zeros(self._control or params, self.exchanges_control), self.init_memory(params)
+        control, memory = _zeros(self._control or params, self.exchanges_control), self.init_slot_memory(params)
         return ClientState(trained, 0, params, control, memory, DynamicState())
 
     async def step(
@@ -274,11 +274,9 @@ class FederatedProgram(ReplicaProgram, ABC):
                 await self._send_result(worker, state, round_index)
             return state, report
         if begins:
-            await self._send_model(worker, state, self._select_clients(self.pool, round_index), round_index)
+            await self._send_model(worker, state, self._assign_slots(self.pool, round_index), round_index)
         if ends:
-            state = await self._collect_results(
-                worker, state, self._select_clients(self.pool, round_index), round_index
-            )
+            state = await self._collect_results(worker, state, self._assign_slots(self.pool, round_index), round_index)
         return await self.finish_step(worker, state, step, {"val_loss": None})
 
     async def _send_model(self, worker: Worker, state: ServerState, clients: list[int], round_index: int) -> None:
@@ -303,7 +301,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         params = self.layout.stack(anchor)
         rules = self.replica.init_optimizers(local, params)
         trained = state.trained._replace(params=params, rules=rules, buffers=buffers)
-        return ClientState(trained, client, anchor, control, memory or self.init_memory(anchor), DynamicState())
+        return ClientState(trained, client, anchor, control, memory or self.init_slot_memory(anchor), DynamicState())
 
     async def _send_result(self, worker: Worker, state: ClientState, round_index: int) -> None:
         server, params = self._list_peers(worker)[0], self.layout.unstack(state.trained.params)

@@ -157,7 +157,7 @@ class SplitProgram(FederatedProgram):
             return await super().step(worker, state, step)
         round_index, position = divmod(step - 1, self.every)
         relays, local = self.settings.variant == "relay", worker.within("shards")
-        clients = [round_index % len(self.pool.weights)] if relays else self._select_clients(self.pool, round_index)
+        clients = [round_index % len(self.pool.weights)] if relays else self._assign_slots(self.pool, round_index)
         report: Report = {}
         if position == 0:
             await self._send_model(worker, state.clients, clients, round_index)
