@@ -72,7 +72,8 @@ def test_every_mixture_is_reported_as_what_it_is(
         ended(f"method{at}", ending)
     comparison = compare([tmp_path])
     text = report([tmp_path]).read_text().replace(reports._pack_plotly(), "")
-    assert not re.search(r"\b(nan|inf|None)\b", text)
+    shown = re.sub(r'\.csv" data-text="[^"]*"', "", text)  # a CSV download gives a diverged loss as inf
+    assert not re.search(r"\b(nan|inf|None)\b", shown)
     final = {
         at: run.steps["val_loss" if comparison.target.kind == "validation" else "train_loss"][-1]
         for at, run in enumerate(comparison.runs)

@@ -89,7 +89,7 @@ def _set_cost_axis(axes: Axes, title: str, costs: Sequence[float], text: Callabl
         axes.set_xscale("log")
         axes.set_xlim(low / margin, high * margin)
         set_log_ticks(axes.xaxis, *axes.get_xlim(), text, most=4)
-        title += " (log)"
+        title += "\n(log scale)"
     else:
         margin = max(0.12 * (high - low), 0.05 * high)  # nearly equal costs should look so
         axes.set_xlim(low - margin, high + margin)

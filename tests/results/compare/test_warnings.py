@@ -214,7 +214,7 @@ def test_without_a_final_loss_there_is_no_target(
     why = "no run finished" if losses else "recorded no loss"
     assert why in text
     assert re.search(rf"no target loss: [^.]*{why}\.", text)
-    assert "nan" not in re.sub(r'src="[^"]*"', "", text)
+    assert "nan" not in re.sub(r"[\w+/=]{200,}", "", text)  # without the base64 of figures and plotly
 
 
 def forget_losses(folder: Path) -> None:

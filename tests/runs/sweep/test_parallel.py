@@ -67,7 +67,8 @@ def test_a_sweep_side_by_side_ends_up_as_one_after_the_other(call: Call, tmp_pat
     over = ["--over", "optimizer.lr=0.02,1e30", "--over", "workload.columns=5,1"]
     serial, there, again = tmp_path / "serial", tmp_path / "there", tmp_path / "again"
     status, _, before = call(*over, "--out", str(serial))
-    assert (status, before.count("\n")) == (3, 5), before
+    assert (status, before.count("\n")) == (3, 4), before
+    assert "lr=0.02,columns=1; lr=1e+30,columns=1: " in before, "equal errors share a line"
     status, printed, errors = call(*over, "--out", f"file://{there}", "--parallel", "2")
     assert status == 3
     assert errors.replace(f"file://{there}", str(serial)) == before
