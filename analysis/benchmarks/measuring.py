@@ -66,7 +66,10 @@ class Sampler:
             rounds.append(found)
         return {
             "says": case.says,
-            "sides": {side.name: {"says": side.says, "argv": list(argv)} for side, argv in sides},
+            "sides": {
+                side.name: {"says": side.says, "argv": [word.replace(f"{ROOT}/", "") for word in argv]}
+                for side, argv in sides
+            },
             "findings": [answered(question, rounds) for question in case.questions],
             "rounds": rounds,
             "details": dict(case.details),
