@@ -79,7 +79,7 @@ class BlockActor(Actor):
             workers, resolver = self._workers(make_wiring(), seed)
             self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
             self.block.start()
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
         return None
 
@@ -104,7 +104,7 @@ class BlockActor(Actor):
         self.broken = True
         try:
             outcome = self.block.step(step)
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
         self.broken = False
         return outcome if self.me == 0 else None
@@ -113,7 +113,7 @@ class BlockActor(Actor):
         """Return the serialized state of this actor's workers."""
         try:
             return self.block.save(self.blocks[self.me])
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
@@ -127,7 +127,7 @@ class BlockActor(Actor):
 
         try:
             self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
         return None
 
@@ -135,7 +135,7 @@ class BlockActor(Actor):
         """Return the full model parameters on actor 0, and None on other actors."""
         try:
             params = self.block.parameters()
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
         return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 

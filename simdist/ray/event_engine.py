@@ -60,7 +60,7 @@ class EventActor(Actor):
             self.block = make_event_block(
                 make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
             )
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
         return None
 
@@ -70,21 +70,21 @@ class EventActor(Actor):
         """Resume workers with the data they were waiting for, and return their next requests."""
         try:
             return self.block.resume(deliveries, timed)
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
 
     def save(self, parcels: PayloadRefs) -> bytes | WorkerFailure:
         """Serialize the state of this actor's workers and of their in-flight messages."""
         try:
             return self.block.save(parcels)
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
 
     def restore(self, blocks: Sequence[bytes], last: int | None, replay: bool) -> PayloadRefs | WorkerFailure:
         """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them."""
         try:
             return self.block.restore(blocks, last, replay)
-        except Exception as error:
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
             return WorkerFailure(error)
 
     def parameters(self) -> dict[str, Tensor] | None:

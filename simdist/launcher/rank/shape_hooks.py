@@ -84,7 +84,8 @@ def _fuse_kernels() -> None:
 
     def attend_fused(*args: Any, **kwargs: Any) -> Tensor:
         kwargs.pop("dropout_p", None)
-        return attend(*(0.0 if index == 4 else x for index, x in enumerate(args)), **kwargs)  # type: ignore[arg-type]
+        without_dropout: list[Any] = [0.0 if index == 4 else x for index, x in enumerate(args)]
+        return attend(*without_dropout, **kwargs)
 
     def normalize_fused(input: Tensor, *args: Any, **kwargs: Any) -> Any:
         if not _is_placeholder(input):  # the stand-in would hide a DTensor's communication

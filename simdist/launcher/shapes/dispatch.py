@@ -171,7 +171,7 @@ class ShapeMode(TorchDispatchMode):
             shaped, arguments = _resolve_masks(op, args) if unknown else (op, args)
             with grouped_mm_in_any_dtype(_META) if op._opname == "_grouped_mm" else nullcontext():
                 meta = self._shapes.call(shaped, to_meta(arguments), options)
-        except Exception as error:
+        except Exception as error:  # Meta kernels share no error type. With real inputs, the real kernel runs instead.
             if not unknown:
                 return NotImplemented
             if {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output} & {*op.tags}:
