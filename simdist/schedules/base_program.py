@@ -51,7 +51,7 @@ class ReplicaProgram(Program):
         # A subclass may keep the old state, so each class answers for itself. Validation runs users' code, after whose
         # failure the old state must still be saved.
         if "ends_with_update" in vars(type(self)):
-            keeps = self.job.keeps_average or self.job.evaluates(step)
+            keeps = self.job.keeps_average or (self.job.evaluates(step) and not self.job.task.validates_safely)
             self.replica.donation = donation if self.ends_with_update(step) and not keeps else None
 
     async def start(self, worker: Worker) -> Any:

@@ -143,6 +143,7 @@ class Task(LegacyTask, ABC):
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
             mean of :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
+        validates_safely: Whether validation runs none of the user's code, so that no state is kept for its failure.
         scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
         differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
@@ -167,6 +168,7 @@ class Task(LegacyTask, ABC):
     tensor_split: TensorSplit | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
+    validates_safely: bool = False
     differs_from_plan: bool = False
     saves_adapter_only: bool = False
     scale_costs: Callable[[Any], CostScales] | None = None

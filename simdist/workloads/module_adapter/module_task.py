@@ -25,6 +25,7 @@ from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
+from simdist.workloads.module_adapter.initial_values import InitialValues
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
 from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
 from simdist.workloads.module_adapter.module_stages import SplitModule
@@ -42,6 +43,7 @@ from simdist.workloads.module_adapter.shape_copy import ShapeCopy
 from simdist.workloads.module_adapter.shape_costs import ShapeCosts
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
+from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding, run_backward
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
@@ -94,20 +96,22 @@ class ModuleTask(Task):
         self._modes = training_modes(module)
         self._training = True
         self._values = ModuleStateLoader(module, self._layout)
+        self._embedding: nn.Embedding | None = None
+        self._is_probed = False
 
-        start = self._values.copy_values(self._layout.values())
+        self._initial = InitialValues(self._values.copy_values(self._layout.values()))
         #: Initial values of the buffers that training changes, and the values of all other buffers.
         self._changing: dict[str, Tensor] = {}
         self._constants: dict[str, Tensor] = {}
         self._generators: dict[str, tuple[Any, int]] = {}
-        trial = probe_module(self, self._values, start, settings, shapes)
+        trial = probe_module(self, self._values, self._initial.read(), settings, shapes)
         self._constants = {name: x for name, x in trial.buffers.items() if name not in trial.changing}
         self._generators, self._probe_batches = trial.generators, trial.batches
         self._footprints: dict[tuple[object, ...], Sequence[Footprint] | None] = {}
 
         def loss(slot: int, batch: Any) -> Tensor:
             with self.around(draw := RngKey(slot, 1)):
-                return self.run(start, trial.buffers | self._constants, MicroBatch(batch, draw))
+                return self.run(self._initial.read(), trial.buffers | self._constants, MicroBatch(batch, draw))
 
         def loss_of_copy(slot: int, batch: Any, call: Callable[..., Any]) -> Tensor:
             with self.around(RngKey(slot, 1)):
@@ -116,8 +120,9 @@ class ModuleTask(Task):
         with unfreeze_parameters(module):
             uses = trial.roles or infer_roles(loss(0, self.batch(0, 1)), self._layout.module_params, module)
         specs = param_specs(self._layout, uses, settings.roles, trial.unreached, trial.sometimes_unreached)
-        self._initial = {spec.name: start[spec.name].reshape(spec.shape) for spec in specs}
-        initial_state = {**trial.buffers, **self._initial}
+        start = self._initial.read()
+        self._initial = InitialValues({spec.name: start[spec.name].reshape(spec.shape) for spec in specs})
+        initial_state = {**trial.buffers, **self._initial.read()}
         self._changing = {name: initial_state[name] for name in trial.changing}
         names = unit_names(module, settings.units)
 
@@ -141,6 +146,9 @@ class ModuleTask(Task):
             with torch.no_grad():
                 self.metrics = self._metrics.detect(self._predict(start, self._changing, x) for x in self.validation)
         self.load(start, trial.buffers | self._constants)
+        self._is_probed = True
+        if shapes is not None:  # a library's model has no hooks of users on its weights
+            self._embedding, self.validates_safely = find_tied_embedding(module), not self.pools_validation
 
     @cached_property
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
@@ -164,7 +172,7 @@ class ModuleTask(Task):
         return self._module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
-        return self._values.copy_values(self._initial)
+        return self._values.copy_values(self._initial.read())
 
     def buffers(self) -> dict[str, Tensor]:
         return {name: x.clone() for name, x in self._changing.items()}
@@ -174,7 +182,7 @@ class ModuleTask(Task):
         return {name: x for name, x in self._constants.items() if x.layout == torch.strided}
 
     def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
-        params = {name: values[name] for name in self._initial}
+        params = {name: values[name] for name in self._initial.shapes}
         self._values.load(params, {name: x for name, x in values.items() if name in self._changing})
         return dict(self._module.state_dict())
 
@@ -182,7 +190,7 @@ class ModuleTask(Task):
         """Return the matrices of the fused weights in a state dict, by the names and shapes that workers store."""
         fused = [name for name, parts in self._layout.parts.items() if len(parts) > 1 and name in state]
         parts = {part: x for name in fused for part, x in self._layout.split(name, state[name]).items()}
-        return {part: x.reshape(self._initial[part].shape) for part, x in parts.items()}
+        return {part: x.reshape(self._initial.shapes[part]) for part, x in parts.items()}
 
     def save_config(self, folder: Path) -> None:
         save_adapter(self._module, folder, self.saves_adapter_only)
@@ -224,9 +232,9 @@ class ModuleTask(Task):
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
         @contextmanager
         def trial(slot: int) -> Iterator[Callable[[], Tensor]]:
-            self.load(self._initial, self._changing)
+            self.load(self._initial.read(), self._changing)
             with self.around(RngKey(slot, 1)):
-                yield partial(self.compute_loss, self.batch(slot, 1), self._initial)
+                yield partial(self.compute_loss, self.batch(slot, 1), self._initial.read())
 
         trials = [partial(trial, slot) for slot in range(self._probe_batches)]
         split = SplitModule(self, self._values, *probe_stages(self, self._module, self._layout, starts, trials))
@@ -259,9 +267,10 @@ class ModuleTask(Task):
     def _differentiate(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], micro: MicroBatch, part: Callable[[Tensor], Tensor]
     ) -> MicroBatchResult:
-        loss = part(skip_empty_means(partial(self.run, params, buffers, micro)))
         # Call backward() as a training loop does, so that hooks fire and recomputation finds the module's parameters.
-        loss.backward()
+        loss = run_backward(lambda: part(skip_empty_means(partial(self.run, params, buffers, micro))), self._embedding)
+        if self._is_probed:
+            self._initial.offload()
         gradients = self._values.pop_gradients(params)
         return MicroBatchResult(
             loss.detach(), gradients, self.collect_buffers(params, buffers, f"in step {micro.draw.step}")
