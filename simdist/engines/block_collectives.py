@@ -5,7 +5,7 @@ phases. The constructor encodes the local workers' inputs and lists the tensors 
 ``answers`` then computes each local worker's output.
 
 Results are bitwise independent of the partition into blocks. Sums follow one pairwise tree over the whole group. Every
-output is also contiguous and starts at storage offset zero, whether or not it crossed blocks, because kernels round
+output is also contiguous and aligned like a new tensor, whether or not it crossed blocks, because kernels round
 differently for different strides and alignments.
 """
 
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from simdist.codecs import Payload, payload_bytes
 from simdist.communication.descriptors import CollectiveOp
-from simdist.engines.block_memory import RunningSum
+from simdist.engines.block_memory import FlatParts, RunningSum
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import format_request
 from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees, pairwise_sum, select_chunk
@@ -30,6 +30,9 @@ from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
+
+#: Bytes to which torch aligns new CPU tensors, and from which a copy leaves the cache.
+_ALIGNMENT, _LARGE_BYTES = 64, 2**21
 
 
 class BlockGroup:
@@ -173,7 +176,11 @@ class BlockReduceScatter(BlockAllReduce):
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         # The total has exactly one chunk per local rank.
-        chunks = (select_chunk(total, self.first.dim, i, len(group.local)) for i in range(len(group.local)))
+        chunks = [select_chunk(total, self.first.dim, i, len(group.local)) for i in range(len(group.local))]
+        # Nothing else reads the total of a running sum, so aligned chunks of it need no copy.
+        owned = isinstance(self.first.tensor, RunningSum) and total.is_cpu and total.nbytes >= _LARGE_BYTES
+        if owned and self.first.mean and total.ndim == 1 and not chunks[0].nbytes % _ALIGNMENT:
+            return [x.div_(group.size) for x in chunks]
         return [(x / group.size).contiguous() if self.first.mean else _dense(x) for x in chunks]
 
 
@@ -199,11 +206,28 @@ class BlockAllGather(BlockCollective):
             for block, remote_ranks in group.others.items():
                 for rank in remote_ranks:
                     payloads[rank] = tuple(next(arrived[block]) for _ in range(parts))
-            values = [self.decode_payload(payloads[rank], rank) for rank in range(group.size)]
-            gathered = torch.cat(values, self.first.dim)
+            gathered = self.combine([payloads[rank] for rank in range(group.size)])
             for rank in group.local:
                 result[self.local_position(group_index, rank)] = gathered
         return result
+
+    def combine(self, payloads: Sequence[Payload]) -> Any:
+        """Return the output, given the payloads of all ranks."""
+        return torch.cat([self.decode_payload(x, rank) for rank, x in enumerate(payloads)], self.first.dim)
+
+
+class BlockPartsGather(BlockAllGather):
+    """An all-gather of :class:`FlatParts`, which saves the copies into and out of a flat buffer."""
+
+    def encode_input(self, number: int, place: int) -> Payload:
+        parts = self.requests[self.local_position(number, place)].tensor.parts
+        return tuple(self.coder.encode(x.contiguous(), GroupRanks([place]))[0] for x in parts)
+
+    def combine(self, payloads: Sequence[Payload]) -> list[list[Tensor]]:
+        return [
+            [self.coder.decode((x,), x.shape, self.dtype, GroupRanks([rank])) for x in payload]
+            for rank, payload in enumerate(payloads)
+        ]
 
 
 class BlockAllToAll(BlockCollective):
@@ -320,7 +344,8 @@ class LocalGroups:
         if axis not in self._by:
             raise ProgramError(f"got a collective on the subgroup {axis}; expected a schedule with uniform = False")
         by = self._by[axis]
-        part: BlockCollective = BLOCK_COLLECTIVES[type(requests[0])](
+        kind = BlockPartsGather if isinstance(requests[0].tensor, FlatParts) else BLOCK_COLLECTIVES[type(requests[0])]
+        part: BlockCollective = kind(
             requests, self.local, self._groups[axis], lambda number, place: by[number][place], coder
         )
         return part

@@ -7,21 +7,29 @@ the next worker starts. Neither changes any bit of the result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 import torch
 from torch import Tensor
 
 from simdist.codecs import VariableLengthCodec
+from simdist.codecs.codec import Cast, Codec
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.collective_ops import Subtree, split_subtree
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.program import MeshShape
-from simdist.program.requests import Reduce, ReduceScatter
+from simdist.program.requests import AllGather, Reduce, ReduceScatter
 
 T = TypeVar("T")
+
+
+class FlatParts:
+    """Vectors that stand for their concatenation in an all-gather, which then returns every rank's vectors."""
+
+    def __init__(self, parts: Sequence[Tensor]) -> None:
+        self.parts, self.dtype, self.shape = parts, parts[0].dtype, torch.Size([sum(map(len, parts))])
 
 
 @dataclass(eq=False)
@@ -40,20 +48,30 @@ class RunningSum:
     sent: PayloadSize
     subtrees: dict[Subtree, Tensor]
 
-    def add(self, value: Tensor, rank: int, group_size: int) -> None:
-        """Add the summand of ``rank``. Ranks must be added in ascending order."""
-        path = [(0, group_size)]
-        while path[-1] != (rank, rank + 1):
-            low, high = path[-1]
-            middle = split_subtree(low, high)
-            path.append((low, middle) if rank < middle else (middle, high))
-        node = path.pop()
+    def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
+        """Add the summand of ``rank``, in ascending order of ranks. With ``owned``, summands are overwritten."""
+        *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
             earlier = self.subtrees.pop(left)
-            value = earlier.add_(value) if left[1] - left[0] > 1 else earlier + value
+            if not (owned and value is earlier):  # see BlockMemory.find_partial_sum
+                value = earlier.add_(value) if owned or left[1] - left[0] > 1 else earlier + value
             node = path.pop()
         self.subtrees[node] = value
+
+
+def _list_subtrees(rank: int, group_size: int) -> list[Subtree]:
+    """Return the subtrees that contain ``rank``, from the whole group down to the rank alone."""
+    path = [(0, group_size)]
+    while path[-1] != (rank, rank + 1):
+        low, high = path[-1]
+        middle = split_subtree(low, high)
+        path.append((low, middle) if rank < middle else (middle, high))
+    return path
+
+
+def _only_casts(codec: Codec | None) -> TypeGuard[Cast]:
+    return isinstance(codec, Cast) and (type(codec).encode, type(codec).decode) == (Cast.encode, Cast.decode)
 
 
 class BlockMemory:
@@ -80,8 +98,22 @@ class BlockMemory:
         result: T = self._results[id(x)][1]
         return result
 
+    def join_parts(self, parts: Sequence[Tensor], request: AllGather) -> FlatParts | None:
+        """Return ``parts`` as the input of ``request``, or None if its codec cannot encode them separately."""
+        codec = self._coder_for(request).codec
+        separable = codec is None or _only_casts(codec)
+        return FlatParts(parts) if separable and len({x.dtype for x in parts}) == 1 else None
+
+    def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
+        """Return the sum to which a worker's input is added first, if it exists and the codec changes nothing."""
+        group, codec = self._mesh.group(request.axis.name, worker), self._coder_for(request).codec
+        total, rank = self._sums.get((key, group)), group.index(worker)
+        if total is None or not (_only_casts(codec) and codec.dtype == total.dtype):
+            return None
+        return total.subtrees.get((_list_subtrees(rank, len(group))[-2][0], rank))
+
     def add_summand(
-        self, x: Tensor, request: Reduce | ReduceScatter, key: Hashable, worker: int
+        self, x: Tensor, request: Reduce | ReduceScatter, key: Hashable, worker: int, owned: bool = False
     ) -> RunningSum | Tensor:
         """Encode a worker's input to the reduction ``request`` and add it to its group's running sum for ``key``.
 
@@ -94,5 +126,5 @@ class BlockMemory:
         rank = group.index(worker)
         value, sent = coder.contribution(x.contiguous(), GroupRanks([rank]))
         total = self._sums.setdefault((key, group), RunningSum(x.shape, x.dtype, sent, {}))
-        total.add(value, rank, len(group))
+        total.add(value, rank, len(group), owned and _only_casts(coder.codec))
         return total

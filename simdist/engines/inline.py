@@ -13,7 +13,7 @@ from simdist.engines.collective_ops import select_chunk
 from simdist.engines.forward_backward import BackwardResult, compute_gradients, evaluate_batches
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Objective, Params, ValidationFn
-from simdist.program.requests import Reduce, ReduceScatter
+from simdist.program.requests import AllGather, Reduce, ReduceScatter
 from simdist.program.worker import PackFn, UsageHint, WorkerOps
 
 T = TypeVar("T")
@@ -71,10 +71,18 @@ class InlineOps(SingleWorkerOps):
     def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
         return function(x) if self._memory is None else self._memory.apply_once(function, x)
 
-    def start_reduction(self, x: Any, use: UsageHint, key: Hashable) -> Any:
+    def start_reduction(self, x: Any, use: UsageHint, key: Hashable, owned: bool = False) -> Any:
         if self._memory is None or not isinstance(use, (Reduce, ReduceScatter)):
             return x
-        return self._memory.add_summand(x, use, key, self.index)
+        return self._memory.add_summand(x, use, key, self.index, owned)
+
+    def find_partial_sum(self, use: UsageHint, key: Hashable) -> Tensor | None:
+        if self._memory is None or not isinstance(use, (Reduce, ReduceScatter)):
+            return None
+        return self._memory.find_partial_sum(use, key, self.index)
+
+    def join_parts(self, parts: Sequence[Tensor], use: AllGather) -> Any:
+        return None if self._memory is None else self._memory.join_parts(parts, use)
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self.index)

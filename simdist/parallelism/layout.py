@@ -10,7 +10,7 @@ that dimension first.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
 
 Values = dict[str, Tensor]
-#: Elements from which a padded copy of a gradient costs more than packing it with several calls.
+#: Elements from which a further copy of a parameter or gradient costs more than the calls that avoid it.
 _LARGE_PARAMETER = 2**20
 #: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
@@ -174,12 +174,16 @@ class Layout:
         whole = await self._gather_flat(group, local, worker)
         return worker.ops.apply_shared(partial(self._unpack, group), whole)
 
-    async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Tensor:
-        flat = torch.cat([local[p.name].flatten(-len(p.shape)) for p in group], -1)
-        whole: Tensor = await worker.mesh.shards.all_gather(flat, -1, wire=group[0].wire)
-        return whole
+    async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Any:
+        shards, wire, flat = worker.mesh.shards, group[0].wire, None
+        parts = [local[p.name].flatten(-len(p.shape)) for p in group]
+        if shards.size > 1 and parts[0].is_cpu and shards.size * max(p.size for p in group) > _LARGE_PARAMETER:
+            flat = worker.ops.join_parts(parts, shards.all_gather_request(None, -1, wire=wire))
+        return await shards.all_gather(flat or torch.cat(parts, -1), -1, wire=wire)
 
-    def _unpack(self, group: tuple[Piece, ...], whole: Tensor) -> Values:
+    def _unpack(self, group: tuple[Piece, ...], whole: Tensor | Sequence[Sequence[Tensor]]) -> Values:
+        if isinstance(whole, Sequence):
+            return {p.name: p.whole(torch.stack(parts)) for p, *parts in zip(group, *whole, strict=True)}
         chunks = whole.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in group], -1)
         return {p.name: p.whole(x) for p, x in zip(group, chunks, strict=True)}
 
@@ -193,18 +197,26 @@ class Layout:
         """The parameters that training updates."""
         return tuple(p for unit in self.units for p in unit.pieces if p.trained and p.reached)
 
-    def pack(self, buffer: tuple[Piece, ...], gradients: Values, dtype: torch.dtype | None = None) -> Tensor:
+    def pack(
+        self,
+        buffer: tuple[Piece, ...],
+        gradients: Values,
+        dtype: torch.dtype | None = None,
+        find_sum: Callable[[], Tensor | None] = lambda: None,
+    ) -> Tensor:
         """Pack full gradients into one flat buffer, ordered by destination rank.
 
         Args:
             dtype: If given, the buffer is cast to this dtype.
+            find_sum: Returns a buffer to which large gradients may be added instead, which is then the result.
         """
         shards, sizes, first = self.mesh.shards, [p.size for p in buffer], gradients[buffer[0].name]
         if first.is_cpu and shards * max(sizes) > _LARGE_PARAMETER:
-            out = first.new_empty((*first.shape[: -len(buffer[0].shape)], shards, sum(sizes)), dtype=dtype)
-            for piece, chunks in zip(buffer, out.split(sizes, -1), strict=True):
-                piece.write_chunks(gradients[piece.name], chunks)
-            return out.flatten(-2)
+            total, shape = find_sum(), (*first.shape[: -len(buffer[0].shape)], shards * sum(sizes))
+            out = first.new_empty(shape, dtype=dtype) if total is None else total
+            for piece, chunks in zip(buffer, out.unflatten(-1, (shards, -1)).split(sizes, -1), strict=True):
+                piece.write_chunks(gradients[piece.name], chunks, add=total is not None)
+            return out
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
 

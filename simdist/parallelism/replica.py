@@ -312,9 +312,10 @@ class Replica(ReplicaEvaluation):
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             for buffer in unit.buffers:
-                use = self.reduction.use_of(buffer, on_wire)
-                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce)
-                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, buffer[0].name)
+                use, key = self.reduction.use_of(buffer, on_wire), buffer[0].name
+                find_sum = partial(worker.ops.find_partial_sum, use, key)
+                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce, find_sum=find_sum)
+                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)
         return buffers
 
     async def backward(

@@ -62,14 +62,16 @@ class Piece:
         chunks: Tensor = flat.unflatten(-1, (shards, self.size))
         return chunks
 
-    def write_chunks(self, x: Tensor, out: Tensor) -> None:
-        """Write the result of :meth:`chunks` to ``out``, without a padded copy in between."""
+    def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
+        """Write or ``add`` the result of :meth:`chunks` to ``out``, without a padded copy in between."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         full, rest = divmod(flat.shape[-1], self.size or 1)
+        write, flat = (Tensor.add_, flat.to(out.dtype)) if add else (Tensor.copy_, flat)
         if full:
-            out[..., :full, :] = flat[..., : full * self.size].unflatten(-1, (full, self.size))
+            write(out[..., :full, :], flat[..., : full * self.size].unflatten(-1, (full, self.size)))
         if rest:
-            out[..., full, :rest], out[..., full, rest:] = flat[..., -rest:], 0
+            write(out[..., full, :rest], flat[..., -rest:])
+            out[..., full, rest:] = 0
         out[..., full + bool(rest) :, :] = 0
 
     def whole(self, chunks: Tensor) -> Tensor:

@@ -95,7 +95,11 @@ class Axis:
         """Concatenate every rank's ``x`` along ``dim`` (negative), in rank order."""
         if self.size == 1:
             return x
-        return await issue_request(AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire)))
+        return await issue_request(self.all_gather_request(x, dim, part=part, wire=wire))
+
+    def all_gather_request(self, x: Any, dim: int, *, part: str = "", wire: Wire | None = None) -> AllGather:
+        """Build the request that :meth:`all_gather` issues, without issuing it."""
+        return AllGather(self, x, dim=_from_end(dim), label=self._label(part, wire))
 
     async def reduce_scatter(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None

@@ -86,8 +86,6 @@ def _reuses_buffers(session: Session) -> bool:
     scenario = session.scenario
     if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
         return True
-    if scenario.workers > 4:  # the partial sums of their gradients would fragment the heap
-        return False
     size = scenario.torch_dtype.itemsize * sum(prod(p.shape) for unit in session.job.task.units for p in unit.params)
     return size > _LARGE_MODEL and _PEAK_COPIES * size * scenario.mesh.replicas < machine_memory() / 3
 
