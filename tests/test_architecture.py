@@ -102,7 +102,7 @@ ROOMS = {
 DOORS: dict[str, tuple[str, ...]] = {
     "ray": ("simdist/ray/*.py",),
     "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
-    "numba": ("simdist/network/flow_solver.py",),
+    "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
     "matplotlib": (
         "simdist/results/figures/*.py",
         "simdist/commands/plan_figure.py",

@@ -20,7 +20,7 @@ _FILLED = "_simdist_filled_entries"
 
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
-    """Append all-zero entries to ``x`` along ``dim`` until there are ``count``. The result must not be modified."""
+    """Pad ``x`` with zeros to ``count`` entries along ``dim``. Only :func:`skip_padding` may modify it."""
     shape, filled = list(x.shape), x.shape[dim]
     if filled == count:
         return x
@@ -42,7 +42,7 @@ def skip_padding(
 
     Args:
         function: Maps batches ``[..., matrices, rows, columns]`` to another, one matrix at a time. Its result must be
-            zero where all of ``padded`` are.
+            zero where all of ``padded`` are. It may overwrite and return its first argument.
         filled: The number of matrices before the padding. If a lossy codec has put values into the padding of
             ``padded``, everything is computed.
     """
@@ -55,9 +55,12 @@ def skip_padding(
     suitable = padded[0].is_contiguous()
     large = any(_is_worth_mapping(x, x.numel() // count * (count - filled)) for x in batches)
     if not (large and suitable and all(_has_zero_padding(x, filled) for x in padded)):
-        return function(*operands)
+        if (result := function(*operands)) is padded[0]:
+            vars(result).pop(_FILLED, None)
+        return result
     narrowed = {id(x): x.narrow(-3, 0, filled) for x in batches}
-    return pad_batch(function(*(narrowed.get(id(x), x) for x in operands)), -3, count)
+    result = function(*(narrowed.get(id(x), x) for x in operands))
+    return padded[0] if result is narrowed[id(padded[0])] else pad_batch(result, -3, count)
 
 
 def mark_nonzero_matrices(x: Tensor) -> Tensor:

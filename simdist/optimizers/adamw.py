@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.blockwise import iter_blocks, map_blockwise
+from simdist.optimizers.adamw_kernel import can_compile, update_compiled
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.moments import AdamSettings, MomentOrder, bound_adam_mean
 from simdist.program import Worker
@@ -71,7 +72,9 @@ class AdamWBase(Rule):
         new, mean, square = map_blockwise(formula, grad, x, state.mean, state.square, *corrections)
         return new, AdamWState(mean, square, step)
 
-    def update_in_place(self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float) -> AdamWState | None:
+    async def update_in_place(
+        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    ) -> AdamWState | None:
         if type(self).update is not AdamWBase.update:
             return None
         tensors = x, grad, state.mean, state.square
@@ -79,7 +82,12 @@ class AdamWBase(Rule):
         if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in tensors):
             return None
         (beta1, beta2), step = self.betas, state.step + 1
-        corrections = [(1 - b**step).to(x.dtype).expand_as(x) if step.ndim else 1 - b**step for b in self.betas]
+        corrections = [(1 - b**step).to(x.dtype) if step.ndim else 1 - b**step for b in self.betas]
+        if type(self).decayed is Rule.decayed and can_compile(x, corrections):
+            divisors = [float(one.max()) for one in corrections]
+            update_compiled(tensors, self.betas, divisors, lr, self.eps, float(self.decayed(stack, x.new_ones(()), lr)))
+            return AdamWState(state.mean, state.square, step)
+        corrections = [one.expand_as(x) if one.ndim else one for one in corrections]
         for block in iter_blocks(x.shape):
             param, g, mean, square, first, second = (t[block] if t.ndim else t for t in (*tensors, *corrections))
             change = (1 - beta1) * g

@@ -209,10 +209,12 @@ class Rule(Settings, ABC):
         already labeled as optimizer traffic. If ``worker.measures`` is set, record diagnostics with ``worker.observe``.
         """
 
-    def update_in_place(self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float) -> Any:
+    async def update_in_place(
+        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    ) -> Any:
         """Optionally do :meth:`update` by overwriting ``x`` and ``state``, with the same bits; return the new state.
 
-        It is called for large stacks that nothing else reads. Return None, without writing, to decline.
+        It is called for large stacks that nothing else reads. Return None, before writing or awaiting, to decline.
         """
         return None
 

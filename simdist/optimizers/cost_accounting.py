@@ -95,7 +95,7 @@ async def apply_update(
     new, new_state = x, None
     if donation is not None:
         used, donation.used = donation.used, True  # set first, in case of an interrupt
-        new_state = a.rule.update_in_place(a.stack, x, grad, state, lr)
+        new_state = await a.rule.update_in_place(a.stack, x, grad, state, lr, worker)
         donation.used = used or new_state is not None
     if new_state is None:
         (x, grad, state), shared = isolate_inputs(a.rule, (x, grad, state))

@@ -15,11 +15,11 @@ The optimizer updates a stack of c weight matrices X of shape m x n at rank r. T
 One step, with the default settings:
 
 1. ``M = G + R``, ``[c, rows, n]``. Local. In :meth:`LowRankOptimizer._step`.
-2. ``P = M^T V``, ``[c, n, r]``. In :meth:`LowRankOptimizer._left_factor`.
+2. ``P = M^T V``, ``[c, n, r]``. In :func:`compute_left_factor`.
    **Reduce-scatter over shards** of the partial products ``[c, n, r]``; each worker then owns c / F matrices.
    **All-reduce (mean) over replicas** of the owned P, ``[c / F, n, r]``.
 3. ``U = orth(P)``, by each owner. In :func:`simdist.optimizers.low_rank.left_factor.make_left_factor`.
-   **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :meth:`LowRankOptimizer._left_factor`.
+   **All-gather over shards** of U, from ``[c / F, n, r]`` to ``[c, n, r]``, in :func:`compute_left_factor`.
 4. ``W = M U``, ``[c, rows, r]``. In :meth:`LowRankOptimizer._factors`.
    **All-reduce (mean) over replicas** of W, ``[c, rows, r]``.
 5. ``Vbar = Q`` of the positive-diagonal QR of W, ``[c, rows, r]``. Dion normalizes the columns of W instead.

@@ -1,17 +1,21 @@
 """The fast paths for large tensors change no bits. Lowered thresholds make small models take them."""
 
+import weakref
+
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import simdist
+from simdist.engines import block_collectives
 from simdist.errors import RunError
 from simdist.linalg import blockwise, zero_padding
+from simdist.optimizers import adamw_kernel
 from simdist.optimizers.adamw import AdamWBase
 from simdist.parallelism import layout
 from simdist.schedules.every_step import EveryStep, EveryStepProgram
-from simdist.workloads.module_adapter import param_swap
+from simdist.workloads.module_adapter import initial_values, module_task, param_swap, tied_embeddings
 
 
 def build_model():
@@ -39,6 +43,13 @@ CHANGES = {
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "lookahead": {"schedule": {"name": "lookahead", "every": 2}},
     "orth_dion": ORTH_DION,
+    "odd_groups": {"mesh": {"shards": 7}, "accumulate": 2},
+    "cast_wire": {"wire": {"params": "bf16", "grads": "bf16(accumulate=wire)"}},
+    "coded_wire": {"wire": {"params": "int8", "grads": "int8"}},
+    "mixed_precision": {"precision": {"param_dtype": "bfloat16", "reduce_dtype": "float32"}},
+    "local_orth_dion": {**ORTH_DION, "schedule": {"name": "diloco", "every": 2}, "steps": 6},
+    "averaged_residual": {"optimizer": {"name": "dion", "lr": 0.02, "rank": 2, "average_buffers_every": 2}},
+    "decayed_residual": {"optimizer": {**ORTH_DION["optimizer"], "beta": 0.9, "weight_decay": 0.1}},
     "lossy_factors": {**ORTH_DION, "wire": {"factors": "sign"}},
     "transposed": {"optimizer": {"name": "dion", "lr": 0.02, "rank": 2}, "mesh": {"replicas": 4}},
 }
@@ -48,11 +59,16 @@ def train(folder, **changes):
     return simdist.run(simdist.Scenario.from_dict(BASE | changes), folder, progress=False)
 
 
-def lower_thresholds(monkeypatch):
-    monkeypatch.setattr(blockwise, "BLOCK_ELEMENTS", 5)
+def lower_thresholds(monkeypatch, block=5):
+    monkeypatch.setattr(blockwise, "BLOCK_ELEMENTS", block)
     monkeypatch.setattr(zero_padding, "MIN_PADDING_BYTES", 1)
     monkeypatch.setattr(layout, "_LARGE_PARAMETER", 1)
     monkeypatch.setattr(param_swap, "MIN_SHARED_ELEMENTS", 1)
+    monkeypatch.setattr(initial_values, "MIN_OFFLOADED_BYTES", 1)
+    monkeypatch.setattr(block_collectives, "_ALIGNMENT", 4)
+    monkeypatch.setattr(block_collectives, "_LARGE_BYTES", 1)
+    monkeypatch.setattr(adamw_kernel, "MIN_COMPILED_ELEMENTS", 1)
+    monkeypatch.setattr(adamw_kernel, "_BLOCK", 37)
 
 
 @pytest.mark.sample(4)
@@ -71,8 +87,8 @@ def test_failure_during_an_in_place_update_saves_no_partial_state(tmp_path, monk
     lower_thresholds(monkeypatch)
     update = AdamWBase.update_in_place
 
-    def fail(*args):
-        state = update(*args)
+    async def fail(*args):
+        state = await update(*args)
         if state.step == 2:
             raise MemoryError
         return state
@@ -114,3 +130,52 @@ def test_skipped_padding_keeps_the_bits_of_products_at_real_size(filled):
     m = zero_padding.pad_batch(torch.randn(filled, 24, 3072, generator=generator), -3, 32)
     u = torch.randn(32, 3072, 16, generator=generator)
     assert torch.equal(zero_padding.skip_padding(torch.matmul, filled, [m], u), m.clone() @ u)
+
+
+@pytest.mark.slow
+def test_language_model_with_tied_embeddings_keeps_its_bits(tmp_path, monkeypatch):
+    pytest.importorskip("transformers")
+    config = {"n_layer": 1, "n_embd": 16, "n_head": 2, "vocab_size": 256}
+    workload = {
+        "name": "transformers",
+        "model": "gpt2",
+        "config": config,
+        "context": 8,
+        "batch": 2,
+        "validation_batches": 1,
+    }
+    changes = {"workload": workload, "steps": 2, "mesh": {"shards": 3}, "evaluation": {"every": 1}}
+    expected, embeddings = train(tmp_path / "plain", **changes), []
+    lower_thresholds(monkeypatch, block=64)
+    run_backward = module_task.run_backward
+    monkeypatch.setattr(module_task, "run_backward", lambda *args: embeddings.append(args[1]) or run_backward(*args))
+    found = train(tmp_path / "fast", **changes)
+    assert isinstance(embeddings[-1], nn.Embedding)
+    assert found.summary["params_sha256"] == expected.summary["params_sha256"]
+    assert list(found.steps.val_loss) == list(expected.steps.val_loss)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(("lookups", "padding"), [(1, None), (1, 2), (3, 2)])
+def test_gradient_of_a_tied_embedding_equals_autograds(lookups, padding, dtype):
+    torch.manual_seed(0)
+    embedding, tokens = nn.Embedding(30, 8, padding, dtype=dtype), torch.randint(9, (lookups, 4, 16))
+
+    def compute_gradient(layer):
+        embedding.zero_grad()
+        tied_embeddings.run_backward(lambda: (sum(map(embedding, tokens)) @ embedding.weight.T).sin().mean(), layer)
+        return embedding.weight.grad
+
+    assert torch.equal(compute_gradient(embedding), compute_gradient(None))
+
+
+@pytest.mark.parametrize("writable", [True, False])
+def test_initial_values_are_freed_only_if_they_can_be_read_again(writable, tmp_path, monkeypatch):
+    lower_thresholds(monkeypatch)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path if writable else tmp_path / "missing"))
+    values = initial_values.InitialValues({"x": torch.arange(5.0)})
+    reference = weakref.ref(values.read()["x"])
+    values.offload()
+    assert (reference() is None) == writable
+    assert values.read()["x"].tolist() == [0, 1, 2, 3, 4]
+    assert not list(tmp_path.iterdir())

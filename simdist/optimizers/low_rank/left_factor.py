@@ -7,7 +7,8 @@ columns flip with them. They differ in GPU speed, rounding error and recorded co
 from __future__ import annotations
 
 import math
-from typing import Literal
+from functools import partial
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -16,6 +17,10 @@ from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, ma
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.linalg.sketched_qr import cholesky_q, sketch_rows, sketched_qr
+from simdist.linalg.zero_padding import skip_padding
+from simdist.optimizers.base import Stack
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.program import Worker
 from simdist.program.random import normal
 
 LeftFactorName = Literal["householder", "rcqr", "cqr"]
@@ -57,3 +62,33 @@ def left_factor_cost(
     sketched = householder_qr_cost(k, r, matrices)
     triangle = Cost(sketched.flops / 2, sketched.numbers, "factorisation", sketched.kernels)
     return matmul_cost(k, r, n, matrices), triangle, triangular_solve_cost(n, r, matrices), *cholesky_pass
+
+
+async def compute_left_factor(
+    stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker, method: LeftFactorName, warmup: int
+) -> Tensor:
+    """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M."""
+    replicas, shards = worker.mesh.replicas, worker.mesh.shards
+    owners = shards if shards.size > 1 else replicas
+    # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
+    term = partial(_partial_p, len(stack.names))
+    if shards.size > 1:
+        # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
+        p = await shards.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, part="P")
+        if compressed:
+            p = await replicas.mean(p, part="P")
+    elif compressed:
+        p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
+    else:
+        p = replicas.share(term(m, state.basis), dim=-3)
+    # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
+    step = int(state.step)
+    cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
+    await record_compute(worker, "orth", p.dtype, *cost)
+    u: Tensor = await owners.all_gather(make_left_factor(p, method, worker.seed, step, warmup), dim=-3, part="P")
+    return u
+
+
+def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
+    """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
+    return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

@@ -52,7 +52,7 @@ from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
-from simdist.optimizers.low_rank.left_factor import LeftFactorName, left_factor_cost, make_left_factor
+from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import (
     RIGHT_FACTORS,
     ExactFactorMethod,
@@ -72,6 +72,8 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 
 #: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
+#: Overrides of these methods may read the tensors that an in-place step overwrites.
+_STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank")
 
 
 class LowRankState(NamedTuple):
@@ -287,8 +289,19 @@ class LowRankOptimizer(SpectralOptimizer):
         new, state = await self._step(stack.transposed(), x.mT, grad.mT, state, lr, worker)
         return new.mT, state
 
-    async def _step(
+    async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
+    ) -> Any:
+        hooked = any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in _STEP_HOOKS)
+        # Diagnostics read M after the step, and replicas share an averaged residual.
+        if hooked or worker.measures or self.average_buffers_every or self._needs_transpose(stack):
+            return None
+        if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in (x, grad, state.buffer)):
+            return None
+        return (await self._step(stack, x, grad, state, lr, worker, in_place=True))[1]
+
+    async def _step(
+        self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, in_place: bool = False
     ) -> tuple[Tensor, Any]:
         """Run one power iteration, update the weights and the residual, and return the new parameters and state.
 
@@ -298,7 +311,10 @@ class LowRankOptimizer(SpectralOptimizer):
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
         # Step 1: M = G + R.
         filled = len(stack.names)
-        accumulated = skip_padding(torch.add, filled, [grad, state.buffer])
+        if in_place:
+            accumulated = skip_padding(Tensor.add_, filled, [state.buffer, grad])
+        else:
+            accumulated = skip_padding(torch.add, filled, [grad, state.buffer])
         kept_grad = grad if self.keeps_gradient or worker.measures else None
         nonzero = skip_padding(mark_nonzero_matrices, filled, [grad])[..., 0, 0]
         del grad
@@ -313,12 +329,19 @@ class LowRankOptimizer(SpectralOptimizer):
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
-        new = skip_padding(
-            lambda x, v, u, size: self.decayed(stack, x, lr) - size * (v @ u.mT), filled, [x, factor.update], u, size
-        )
+
+        def descend(x: Tensor, v: Tensor, u: Tensor, size: float | Tensor) -> Tensor:
+            if in_place:
+                return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
+            return self.decayed(stack, x, lr) - size * (v @ u.mT)
+
+        new = skip_padding(descend, filled, [x, factor.update], u, size)
         extra_metrics = self.noted(stack, state)
         # Step 7: R <- keep M - clear W U^T.
-        state = await self.feed_back(stack, worker, seen, state)
+        if in_place:
+            skip_padding(self.plan().overwrite_residual, filled, [accumulated, captured])
+        else:
+            state = await self.feed_back(stack, worker, seen, state)
         if self._should_average_buffers(stack, int(state.step) + 1):
             state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
         if worker.measures:
@@ -355,7 +378,7 @@ class LowRankOptimizer(SpectralOptimizer):
             await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
             return u, accumulated @ u, factor
         await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
-        u = await self._left_factor(stack, accumulated, state, compressed, worker)
+        u = await compute_left_factor(stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup)
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
         w = skip_padding(torch.matmul, len(stack.names), [accumulated], u)
@@ -364,30 +387,3 @@ class LowRankOptimizer(SpectralOptimizer):
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await record_compute(worker, "right factor", dtype, *cost)
         return u, w, await right.apply(w, state.basis, setting)
-
-    async def _left_factor(self, stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker) -> Tensor:
-        """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M."""
-        replicas, shards = worker.mesh.replicas, worker.mesh.shards
-        owners = shards if shards.size > 1 else replicas
-        # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
-        term = partial(_partial_p, len(stack.names))
-        if shards.size > 1:
-            # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
-            p = await shards.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, part="P")
-            if compressed:
-                p = await replicas.mean(p, part="P")
-        elif compressed:
-            p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
-        else:
-            p = replicas.share(term(m, state.basis), dim=-3)
-        # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
-        step, method, warmup = int(state.step), self.left_factor, self.cqr_warmup
-        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
-        await record_compute(worker, "orth", p.dtype, *cost)
-        u: Tensor = await owners.all_gather(make_left_factor(p, method, worker.seed, step, warmup), dim=-3, part="P")
-        return u
-
-
-def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
-    """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
-    return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

@@ -30,3 +30,8 @@ class LowRankVariant(NamedTuple):
         # Subtract in place to save memory: if replicas exchange factors, each has its own full-size copy.
         kept = self.keep * gathered
         return torch.sub(kept, cleared, out=kept)
+
+    def overwrite_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
+        """Like :meth:`compute_residual`, but overwrite both arguments, and return ``gathered``."""
+        kept = gathered if self.keep == 1 else gathered.mul_(self.keep)
+        return kept.sub_(captured if self.clear == 1 else captured.mul_(self.clear))
