@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
+from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.estimate import ranking
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.core import plan as planned
+from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
 from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
@@ -73,6 +78,8 @@ def plan(
 
     ``simdist.plan("llama3-8b", {"mesh.shards": 64}).memory``
 
+    A setting that applies to no transfer is reported on stderr and in the estimate's ``notes``.
+
     Args:
         model: a name from ``simdist list models``, a Hugging Face model (``owner/name``, a folder or a
             ``config.json``), a scenario, the path of a scenario, or ``FILE.py:FUNCTION`` for a function that returns an
@@ -96,14 +103,20 @@ def plan(
     fixed = {**(settings or {}), **({} if losses is None else {"losses": losses})}
     layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
     points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
+    given = set(fixed) if is_bare_model(model) else {"wire"}
     if any(scenario.losses for scenario in points.values()):
         from simdist.api.loading import load
         from simdist.runs.estimate.imported_folders import write_imported_runs
 
-        return load(write_imported_runs(points, None if out is None else Path(out))[0])
+        folder, runs = write_imported_runs(points, None if out is None else Path(out))
+        _print_unused(note for own in list_plan_notes([run.recorded for run in runs.values()], given) for note in own)
+        return load(folder)
     if out is not None:
         raise InputError(f"out: got {str(out)!r} without losses; expected losses=FILE, or `simdist plan --out`")
-    return planned(_get_only_scenario(model, points))
+    estimate = planned(_get_only_scenario(model, points))
+    (notes,) = list_plan_notes([estimate], given)
+    _print_unused(notes)
+    return replace(estimate, notes=tuple(notes))
 
 
 def rank_methods(
@@ -128,7 +141,14 @@ def rank_methods(
     """
     fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
     points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
-    return ranking.rank_methods(_get_only_scenario(model, points), utilization)
+    ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization)
+    _print_unused(list_baseline_notes(ranked.baseline, [method.plan for method in ranked.methods]))
+    return ranked
+
+
+def _print_unused(notes: Iterable[str]) -> None:
+    for note in dict.fromkeys(filter(parse_unused_key, notes)):
+        print_notice(note)
 
 
 def _get_only_scenario(model: str | Scenario | Sweep, points: Mapping[str, Scenario]) -> Scenario:

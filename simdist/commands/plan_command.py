@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.plan_header import describe_training, format_plan_header, list_setup_lines
-from simdist.commands.plan_notes import list_plan_notes
 from simdist.commands.plan_reduce_dtype import planner
 from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites
 from simdist.commands.plan_summary import CONVERGENCE_NOTE, describe_step, summarize_plan
@@ -23,6 +22,7 @@ from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_ste
 from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.runs.estimate.notes import list_plan_notes
 from simdist.runs.estimate.remedies import find_remedy
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.sites import SiteLayout

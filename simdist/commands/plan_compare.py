@@ -10,7 +10,6 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from simdist.commands.plan_header import list_setup_lines
-from simdist.commands.plan_notes import list_plan_notes
 from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites, name_sites
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
@@ -29,11 +28,11 @@ from simdist.network.bottleneck_links import list_main_rates
 from simdist.results.io.atomic import atomic_file
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
-from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.estimate.candidates import BASELINE, LABELS
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.memory_fit import rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
+from simdist.runs.estimate.notes import list_baseline_notes
 from simdist.runs.estimate.ranking import (
     DEFAULT_UTILIZATION,
     ONE_SITE,
@@ -315,9 +314,7 @@ def _list_published_losses(ranking: Ranking) -> list[str]:
 
 def _list_notes(ranking: Ranking) -> list[str]:
     baseline, scenario = ranking.baseline, ranking.scenario
-    (own,) = list_plan_notes([baseline])
-    if unused := set(filter(None, map(parse_unused_key, own))):  # another method may use these settings
-        own = list_plan_notes([baseline, *(method.plan for method in ranking.methods)], only=unused)[0]
+    own = list_baseline_notes(baseline, [method.plan for method in ranking.methods])
     if baseline.scenario.mesh != scenario.mesh:  # its notes concern the layout of that row alone
         own = [f"for AdamW, {note}" if note in baseline.notes else note for note in own]
     notes = [

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.plan_header import format_plan_header
-from simdist.commands.plan_notes import list_plan_notes
 from simdist.errors import format_command
 from simdist.results.imported_losses import describe_estimate
 from simdist.runs.estimate.imported_folders import write_imported_runs
 from simdist.runs.estimate.imported_run import ImportedRun, describe_batch
+from simdist.runs.estimate.notes import list_plan_notes
 from simdist.scenario import Scenario
 from simdist.units import SECONDS_PER_DAY, format_count, format_days, format_time
 

@@ -7,10 +7,9 @@ import yaml
 
 import simdist
 from simdist.commands.check_command import check_scenario, check_sweep
-from simdist.commands.plan_notes import list_plan_notes
 from simdist.results.compare.comparison import compare
 from simdist.results.unused_settings import UNUSED
-from simdist.runs.estimate.core import plan
+from simdist.runs.estimate import candidates
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.preparation import prepare_run
 from simdist.scenario import Sweep
@@ -30,8 +29,25 @@ def test_note_reaches_run_report_check_and_plan(tmp_path, capsys):
     assert note in capsys.readouterr().err
     assert note in " ".join(compare([tmp_path / "run"]).notices())
     assert note in check_scenario(scenario)
-    assert note in list_plan_notes([plan(scenario)])[0]
+    assert note in simdist.plan(scenario, {"steps": 3}).notes
+    assert note in capsys.readouterr().err
     assert not prepare_run(unsharded("gossip", params="int8"))[0].notes
+
+
+@pytest.mark.parametrize("given", [{}, {"wire.factors": "bf16"}])
+def test_plan_reports_a_default_codec_only_if_the_caller_set_it(given):
+    notes = simdist.plan("gpt2-124m", {"workload.depth": 1, **given}).notes
+    assert [note.partition(":")[0] for note in notes if UNUSED in note] == [*given]
+
+
+def test_plan_with_losses_and_ranking_report_an_unused_codec(tmp_path, capsys, monkeypatch):
+    scenario, curve = unsharded("every_step", factors="int8"), tmp_path / "curve.csv"
+    curve.write_text("step,loss\n1,3\n2,2\n3,1\n")
+    simdist.plan(scenario, losses=curve, out=tmp_path / "run")
+    assert f"wire.factors: int8 {UNUSED}" in capsys.readouterr().err
+    monkeypatch.setattr(candidates, "CANDIDATES", candidates.CANDIDATES[:1])
+    simdist.rank_methods(scenario, {"mesh": {"replicas": 1, "shards": 2}})
+    assert f"wire.factors: int8 {UNUSED}" in capsys.readouterr().err
 
 
 def test_plan_of_a_preset_keeps_mixed_precision_without_shards():

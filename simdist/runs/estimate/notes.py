@@ -1,10 +1,10 @@
-"""The notes that ``simdist plan`` shows with its estimates."""
+"""The notes that the command line and the Python API show with a plan."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from simdist.results.unused_settings import drop_shared_notes, get_setting
+from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.runs.estimate.core import RunEstimate, build_meta_task, build_planned_job
 from simdist.runs.estimate.model_argument import DEFAULT_SCENARIO
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
@@ -39,3 +39,10 @@ def list_plan_notes(
             reviewed[method] = review_transfers(scenario, job, keys, planned=True)
         notes.append((scenario, merge_notes(estimate.notes, reviewed.get(method, ()))))
     return drop_shared_notes(notes)
+
+
+def list_baseline_notes(baseline: RunEstimate, others: Sequence[RunEstimate]) -> list[str]:
+    """Return the notes of a ranking's baseline, except those about settings that another method uses."""
+    (notes,) = list_plan_notes([baseline])
+    unused = set(filter(None, map(parse_unused_key, notes)))
+    return list_plan_notes([baseline, *others], only=unused)[0] if unused else notes
