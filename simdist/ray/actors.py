@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
@@ -57,6 +58,19 @@ class WorkerFailure:
         raise self.kind(self.message)
 
 
+def return_failures(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Make an actor's method return user-facing errors as :class:`WorkerFailure`, which the driver raises again."""
+
+    @functools.wraps(method)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
+            return WorkerFailure(error)
+
+    return wrapped
+
+
 class Actor:
     """Base class for actors, with methods that report on the actor's process and let other actors connect to it."""
 
@@ -74,7 +88,8 @@ class Actor:
 
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
-    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
+    @return_failures
+    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint:
         """Start listening for connections from other actors, and return the endpoint.
 
         Args:
@@ -83,11 +98,8 @@ class Actor:
         """
         import ray
 
-        try:
-            host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
-            self.listening, door = open_listener(host, ports)
-        except SimdistError as error:
-            return WorkerFailure(error)
+        host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
+        self.listening, door = open_listener(host, ports)
         return door
 
 
@@ -159,8 +171,7 @@ class ActorGroup:
 
     def describe_nodes(self) -> list[NodeInfo]:
         """Return each actor's node name, package versions, processor and torch build."""
-        nodes: list[NodeInfo] = self.call("described")
-        return nodes
+        return self.call("described")
 
     def open_listeners(self, ports: str | None) -> list[PeerEndpoint]:
         """Make each actor listen for the others on a port in ``ports``, and return the endpoints; none for one actor.
@@ -186,6 +197,10 @@ class ActorGroup:
     def call(self, method: str, *args: Any) -> list[Any]:
         """Call a method on every actor and return the results."""
         return self.wait_for(self.submit(method, *args))
+
+    def call_one(self, index: int, method: str, *args: Any) -> Any:
+        """Call a method on one actor and return the result."""
+        return self.wait_for([self.submit_one(index, method, *args)], [index])[0]
 
     def wait_for(self, references: Sequence[Any], actors: Sequence[int] | None = None) -> list[Any]:
         """Wait for results and return them, raising on the first error because the other actors may then block.

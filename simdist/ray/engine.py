@@ -31,7 +31,7 @@ from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
-from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
+from simdist.ray.actors import Actor, ActorGroup, return_failures
 
 #: Number of steps submitted to the actors ahead of the step whose result the driver is waiting for.
 STEPS_AHEAD = 2
@@ -60,6 +60,7 @@ class BlockActor(Actor):
         self.broken = False
         set_threads(threads)
 
+    @return_failures
     def start(
         self,
         make_program: Callable[[], Program],
@@ -68,20 +69,15 @@ class BlockActor(Actor):
         make_hold: Callable[[], PacingCallback] | None,
         doors: Sequence[PeerEndpoint],
         secret: bytes,
-    ) -> WorkerFailure | None:
+    ) -> None:
         """Connect to the other actors at the endpoints ``doors``, and create this actor's workers."""
-        try:
-            # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
-            # self so that they outlive an error; otherwise peers would report a disconnect before the driver sees the
-            # cause.
-            self.exchange = self._join(doors, secret)
-            program = make_program()
-            workers, resolver = self._workers(make_wiring(), seed)
-            self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
-            self.block.start()
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
-        return None
+        # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
+        # self to outlive an error; otherwise peers would report a disconnect before the driver sees the cause.
+        self.exchange = self._join(doors, secret)
+        program = make_program()
+        workers, resolver = self._workers(make_wiring(), seed)
+        self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
+        self.block.start()
 
     def _workers(self, wiring: WireCodecs, seed: int) -> tuple[list[Worker], Resolver]:
         indices = self.blocks[self.me]
@@ -96,27 +92,24 @@ class BlockActor(Actor):
             return SingleBlockExchange(self.mesh.workers)
         return SocketExchange(self.blocks, self.me, connect_peers(self.listening, doors, self.me, secret))
 
-    def step(self, step: int) -> StepOutcome | WorkerFailure | None:
+    @return_failures
+    def step(self, step: int) -> StepOutcome | None:
         """Run one training step; only actor 0 returns the outcome, which is the same on all actors."""
         if self.broken:
             # This step was queued before an earlier one failed; running it would desynchronize the peers.
             return None
         self.broken = True
-        try:
-            outcome = self.block.step(step)
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        outcome = self.block.step(step)
         self.broken = False
         return outcome if self.me == 0 else None
 
-    def save(self) -> bytes | WorkerFailure:
+    @return_failures
+    def save(self) -> bytes:
         """Return the serialized state of this actor's workers."""
-        try:
-            return self.block.save(self.blocks[self.me])
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        return self.block.save(self.blocks[self.me])
 
-    def restore(self, blocks: Sequence[Any], step: int) -> WorkerFailure | None:
+    @return_failures
+    def restore(self, blocks: Sequence[Any], step: int) -> None:
         """Restore this actor's workers from a checkpoint.
 
         Args:
@@ -125,18 +118,12 @@ class BlockActor(Actor):
         """
         import ray
 
-        try:
-            self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
-        return None
+        self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
 
-    def parameters(self) -> dict[str, Tensor] | WorkerFailure | None:
+    @return_failures
+    def parameters(self) -> dict[str, Tensor] | None:
         """Return the full model parameters on actor 0, and None on other actors."""
-        try:
-            params = self.block.parameters()
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        params = self.block.parameters()
         return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
 
 
@@ -211,8 +198,7 @@ class RayEngine(ActorEngine, Engine):
     def save(self) -> Iterator[SerializedBlock]:
         # Fetch one block at a time to bound the driver's memory.
         for index, workers in enumerate(self._group.blocks):
-            data: bytes = self._group.wait_for([self._group.submit_one(index, "save")], [index])[0]
-            yield SerializedBlock(workers, data)
+            yield SerializedBlock(workers, self._group.call_one(index, "save"))
 
     def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
         import ray

@@ -22,7 +22,7 @@ from simdist.engines.event.checkpoint_state import PayloadRefs
 from simdist.engines.event.engine import EventEngine
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
-from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
+from simdist.ray.actors import Actor, ActorGroup, return_failures
 from simdist.ray.engine import ActorEngine
 
 #: Largest serialized payload that passes through the driver. The object store costs milliseconds per object, which is
@@ -53,39 +53,26 @@ class EventActor(Actor):
         self.mesh = mesh
         set_threads(threads)
 
-    def start(
-        self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int
-    ) -> WorkerFailure | None:
-        try:
-            self.block = make_event_block(
-                make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
-            )
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
-        return None
+    @return_failures
+    def start(self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int) -> None:
+        self.block = make_event_block(
+            make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
+        )
 
-    def resume(
-        self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool
-    ) -> list[WorkerOutput] | WorkerFailure:
+    @return_failures
+    def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool) -> list[WorkerOutput]:
         """Resume workers with the data they were waiting for, and return their next requests."""
-        try:
-            return self.block.resume(deliveries, timed)
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        return self.block.resume(deliveries, timed)
 
-    def save(self, parcels: PayloadRefs) -> bytes | WorkerFailure:
+    @return_failures
+    def save(self, parcels: PayloadRefs) -> bytes:
         """Serialize the state of this actor's workers and of their in-flight messages."""
-        try:
-            return self.block.save(parcels)
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        return self.block.save(parcels)
 
-    def restore(self, blocks: Sequence[bytes], last: int | None, replay: bool) -> PayloadRefs | WorkerFailure:
+    @return_failures
+    def restore(self, blocks: Sequence[bytes], last: int | None, replay: bool) -> PayloadRefs:
         """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them."""
-        try:
-            return self.block.restore(blocks, last, replay)
-        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
-            return WorkerFailure(error)
+        return self.block.restore(blocks, last, replay)
 
     def parameters(self) -> dict[str, Tensor] | None:
         """Return the final parameters, or None if no worker of this actor holds them."""
@@ -128,14 +115,13 @@ class RayEventEngine(ActorEngine, EventEngine):
     def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
         for index, workers in enumerate(self._group.blocks):
             sent = {place: parcel for place, parcel in parcels.items() if place.worker in workers}
-            data: bytes = self._group.wait_for([self._group.submit_one(index, "save", sent)], [index])[0]
-            yield SerializedBlock(workers, data)
+            yield SerializedBlock(workers, self._group.call_one(index, "save", sent))
 
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
         parcels: dict[Any, Any] = {}
         for index, workers in enumerate(self._group.blocks):
             data = [part.data for part in parts if not set(workers).isdisjoint(part.workers)]
-            parcels |= self._group.wait_for([self._group.submit_one(index, "restore", data, last, replay)], [index])[0]
+            parcels |= self._group.call_one(index, "restore", data, last, replay)
         return parcels
 
     def parameters(self) -> dict[str, Tensor] | None:

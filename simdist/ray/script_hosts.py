@@ -26,7 +26,7 @@ from simdist.errors import InputError, WorkersLost
 from simdist.launcher.host_process import HostProcess
 from simdist.launcher.protocol import EXIT_SECONDS, HostMessage, Outcome, ScriptSpec
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches
-from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
+from simdist.ray.actors import Actor, ActorGroup, return_failures
 from simdist.ray.cluster import count_cores
 from simdist.ray.runtime_env import PortableConfig, format_node_name
 
@@ -81,22 +81,19 @@ class HostActor(Actor):
         self._index, self._blocks = index, blocks
         self._stdout, self._stderr = OutputPipe(), OutputPipe()
 
-    def locate_script(self, spec: ScriptSpec, paths: PortableConfig, digest: str | None) -> WorkerFailure | None:
+    @return_failures
+    def locate_script(self, spec: ScriptSpec, paths: PortableConfig, digest: str | None) -> None:
         """Find the script and its directory on this node, and check that the script has the driver's ``digest``."""
-        try:
-            local = paths.unpack()
-            self._spec = replace(spec, directory=os.path.normpath(local["directory"]))
-            # Keep the script's name as the user wrote it where possible, because it becomes sys.argv[0].
-            if _list_paths(self._spec)["script"] != local["script"]:
-                self._spec = replace(self._spec, script=local["script"])
-            if _hash_script(self._spec) != digest:
-                raise InputError(
-                    f"got the script {spec.script!r}, which differs on {format_node_name()}; expected the same file "
-                    "on all nodes: move it under the working directory, which is uploaded"
-                )
-        except InputError as error:
-            return WorkerFailure(error)
-        return None
+        local = paths.unpack()
+        self._spec = replace(spec, directory=os.path.normpath(local["directory"]))
+        # Keep the script's name as the user wrote it where possible, because it becomes sys.argv[0].
+        if _list_paths(self._spec)["script"] != local["script"]:
+            self._spec = replace(self._spec, script=local["script"])
+        if _hash_script(self._spec) != digest:
+            raise InputError(
+                f"got the script {spec.script!r}, which differs on {format_node_name()}; expected the same file "
+                "on all nodes: move it under the working directory, which is uploaded"
+            )
 
     def connect(self, endpoints: Sequence[PeerEndpoint], secret: bytes) -> None:
         """Connect to the other actors, and keep the connections between the hub's host and the others."""
