@@ -11,7 +11,7 @@ from typing import Any, Literal
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.network.topology import Topology
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 
@@ -84,8 +84,7 @@ class Calibration:
         check_replaceable(path)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with atomic_file(path.resolve()) as draft:
-                draft.write_text(self.to_yaml(), encoding="utf-8")
+            write_text_atomically(path.resolve(), self.to_yaml())
         except OSError as error:
             raise InputError(f"--out: cannot write {str(path)!r} ({error.strerror}); expected another path") from error
 

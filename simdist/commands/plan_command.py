@@ -13,7 +13,7 @@ from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful
 from simdist.commands.plan_summary import CONVERGENCE_NOTE, describe_step, summarize_plan
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
-from simdist.results.io.atomic import atomic_file, atomic_folder
+from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
@@ -190,11 +190,11 @@ def _estimate_and_save(
     with claim_folder(out, "plan", several=True) as claim:
         for name, scenario in points.items():
             _check_folder(out / name, scenario)
-        with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
+        with claim.initializing():
             write_index()
             # sweep.yaml only identifies this folder; the estimates are in the subfolders.
             first = next(iter(points.values()))
-            draft.write_text(Sweep(name=f"{first.name}-plan", base=first).to_yaml(), encoding="utf-8")
+            write_text_atomically(out / "sweep.yaml", Sweep(name=f"{first.name}-plan", base=first).to_yaml())
         for name in points:
             plans[name] = plan(name)
             try:

@@ -25,7 +25,7 @@ from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.network.bottleneck_links import list_main_rates
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
 from simdist.runs.estimate.candidates import BASELINE, LABELS
@@ -127,8 +127,7 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
         methods[OWN_METHOD] |= {key: getattr(scenario, key) for key in BASELINE}
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
     write_json(folder / "plan.json", result)
-    with atomic_file(folder / "sweep.yaml") as draft:
-        draft.write_text(sweep.to_yaml(), encoding="utf-8")
+    write_text_atomically(folder / "sweep.yaml", sweep.to_yaml())
     window = "default TCP window" if network.window is None else f"TCP window {format_size(network.window)}"
     rate, latency = find_slow_link(scenario)
     # The curves are keyed by the download rate, but the figure shows the slower direction.
@@ -152,8 +151,7 @@ def _write_study(ranking: Ranking, path: Path) -> None:
     text = format_scaled_study(ranking)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_file(path) as draft:
-            draft.write_text(text, encoding="utf-8")
+        write_text_atomically(path, text)
     except OSError as error:
         raise InputError(f"--study: got {str(path)!r} ({error.strerror}); expected a writable path") from None
 

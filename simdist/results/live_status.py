@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import Field
 
 from simdist.errors import InputError
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.run_reader import TUNING_FILE, find_result_folders
 from simdist.results.io.schemas import (
     Amount,
@@ -66,8 +66,7 @@ def write_progress(folder: Path, rows: Sequence[Mapping[str, Any]]) -> None:
     for row in records:
         if row["train_loss"] is not None and not math.isfinite(row["train_loss"]):
             row["train_loss"] = None
-    with atomic_file(folder / _PROGRESS_FILE) as draft:
-        draft.write_text(json.dumps({"rows": records}), encoding="utf-8")
+    write_text_atomically(folder / _PROGRESS_FILE, json.dumps({"rows": records}))
 
 
 def delete_progress(folder: Path) -> None:

@@ -17,7 +17,7 @@ from simdist.errors import InputError, RunError
 from simdist.results.io.atomic import atomic_file_set
 from simdist.results.io.checkpoints import FOLDER
 from simdist.results.io.model_files import ADAPTER_FILE, MODEL_FOLDER, WEIGHTS_FILE, WEIGHTS_PATH
-from simdist.runs.sweep.runner import read_summary
+from simdist.results.io.schemas import read_summary
 
 if TYPE_CHECKING:
     from simdist.runs.session import Session

@@ -18,11 +18,11 @@ from simdist.engines.event.step_boundary import Snapshot, is_finished_at
 from simdist.errors import InputError
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.model_files import ADAPTER_FILE
+from simdist.results.io.schemas import read_summary
 from simdist.runs.builders import build_engine, build_event_engine, build_job, build_task, should_stack
 from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
 from simdist.runs.final_model import load_saved_model, to_state_dict
-from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
 from simdist.workloads.lora import load_adapter

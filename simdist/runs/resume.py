@@ -13,7 +13,7 @@ from simdist.files.folder_format import check_folder
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
-from simdist.results.io.schemas import Environment, read_json, read_yaml
+from simdist.results.io.schemas import Environment, read_json, read_summary, read_yaml
 from simdist.results.launched_scripts import is_launched
 from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
@@ -24,7 +24,6 @@ from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
-from simdist.runs.sweep.runner import read_summary
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import describe_model, restore_model
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from simdist.errors import InputError, RunError
 from simdist.files.folder_format import find_run_folders
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_run
@@ -74,8 +74,8 @@ def run_study(
         with claim_folder(out, "study", several=True) as claim:
             # Check under the lock: another study may have written here during the dry run.
             check_existing_runs(study, methods, out)
-            with claim.initializing(), atomic_file(out / STUDY_FILE) as draft:
-                draft.write_text(study.to_yaml(), encoding="utf-8")
+            with claim.initializing():
+                write_text_atomically(out / STUDY_FILE, study.to_yaml())
             results = {}
             if any(method.search for method in methods):
                 # This reuses the Ray session opened above.

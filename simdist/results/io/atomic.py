@@ -58,6 +58,12 @@ def atomic_file(path: Path) -> Iterator[Path]:
         raise
 
 
+def write_text_atomically(path: Path, text: str) -> None:
+    """Replace ``path`` with ``text`` in UTF-8, or leave it unchanged on failure."""
+    with atomic_file(path) as draft:
+        draft.write_text(text, encoding="utf-8")
+
+
 @contextmanager
 def atomic_folder(path: Path) -> Iterator[Path]:
     """Yield an empty temporary folder that replaces ``path`` on success and is deleted on failure."""

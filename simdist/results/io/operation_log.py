@@ -30,7 +30,7 @@ from simdist.communication.event_log import EventLog
 from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError, format_command
 from simdist.program.mesh_shape import AXES, parse_axis
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.schemas import MeshChange
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
@@ -112,8 +112,7 @@ def write_program(path: Path, recording: Recording, by_step: bool = False) -> No
             del entry["asked"]
             entry["steps"] = [steps.setdefault(tuple(waves), len(steps)) for _, waves in recording.iter_steps(worker)]
         data["steps"] = list(steps)
-    with atomic_file(path) as draft:
-        draft.write_text(json.dumps(data), encoding="utf-8")
+    write_text_atomically(path, json.dumps(data))
 
 
 def read_program(path: Path) -> Recording:

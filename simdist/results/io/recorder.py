@@ -20,7 +20,7 @@ from simdist.errors import InputError, RunError
 from simdist.files.folder_format import FORMAT_VERSION
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
-from simdist.results.io.atomic import atomic_file, atomic_file_set
+from simdist.results.io.atomic import atomic_file_set, write_text_atomically
 from simdist.results.io.environment import describe_machine, record_nodes
 from simdist.results.io.schemas import Column, MeshChange, hash_scenario, parse_stored_yaml
 from simdist.results.io.step_columns import COLUMNS, STEP_TIME_COLUMNS
@@ -62,8 +62,8 @@ class Recorder:
         self._scenario = ""
         self._extending = False
         self._environment: dict[str, Any] = {}
-        self._steps: list[dict[str, Any]] = []
-        self._diagnostics: list[dict[str, Any]] = []
+        self.steps: list[dict[str, Any]] = []
+        self.diagnostic_rows: list[dict[str, Any]] = []
         #: wall-clock time of the run at which the progress file is next updated
         self._next_progress_at = live_status.UPDATE_INTERVAL
 
@@ -172,45 +172,36 @@ class Recorder:
 
     def _write_metadata(self) -> None:
         """Write ``scenario.yaml``, then ``environment.json`` with the scenario's hash so that edits can be detected."""
-        with atomic_file(self.folder / "scenario.yaml") as draft:
-            draft.write_text(self._scenario, encoding="utf-8")
+        write_text_atomically(self.folder / "scenario.yaml", self._scenario)
         self._environment["scenario_sha256"] = hash_scenario(parse_stored_yaml(self._scenario))
         write_json(self.folder / "environment.json", self._environment)
 
-    @property
-    def steps(self) -> list[dict[str, Any]]:
-        return self._steps
-
-    @property
-    def diagnostic_rows(self) -> list[dict[str, Any]]:
-        return self._diagnostics
-
     def replace_rows(self, steps: Iterable[Mapping[str, Any]], diagnostics: Iterable[Mapping[str, Any]]) -> None:
         """Replace all recorded step and diagnostic rows."""
-        self._steps = [dict(row) for row in steps]
-        self._diagnostics = [dict(row) for row in diagnostics]
+        self.steps = [dict(row) for row in steps]
+        self.diagnostic_rows = [dict(row) for row in diagnostics]
 
     def step(self, row: Mapping[str, Any]) -> None:
         """Append a ``steps.parquet`` row; missing columns are null, and extra numeric values become new columns."""
         extra = {
             name: float(x) for name, x in row.items() if name not in _BUILTIN_COLUMNS and isinstance(x, int | float)
         }
-        self._steps.append({name: row.get(name) for name in STEPS_SCHEMA.names} | extra)
-        wall = self._steps[-1]["wall_seconds"]
+        self.steps.append({name: row.get(name) for name in STEPS_SCHEMA.names} | extra)
+        wall = self.steps[-1]["wall_seconds"]
         if wall is not None and wall >= self._next_progress_at:
             self._next_progress_at = wall + live_status.UPDATE_INTERVAL
             with suppress(OSError, RunError):  # a failed progress update must not stop the run
                 self.check_not_moved()
-                live_status.write_progress(self.folder, self._steps)
+                live_status.write_progress(self.folder, self.steps)
 
     def add_columns(self, numbers: Mapping[str, float]) -> None:
         """Add extra columns to the latest ``steps.parquet`` row."""
         if numbers:
-            self._steps[-1] |= numbers
+            self.steps[-1] |= numbers
 
     def diagnostics(self, step: int, rows: list[dict[str, Any]]) -> None:
         """Append ``diagnostics.parquet`` rows, whose columns are defined by the optimizers."""
-        self._diagnostics.extend({"step": step, **row} for row in rows)
+        self.diagnostic_rows.extend({"step": step, **row} for row in rows)
 
     def write(
         self, ledger: Ledger, summary: Mapping[str, Any], trace: PerfettoTrace | None = None, *, running: bool = False
@@ -225,11 +216,11 @@ class Recorder:
         """
         self.check_not_moved()
         if running:
-            live_status.write_progress(self.folder, self._steps)
+            live_status.write_progress(self.folder, self.steps)
         with atomic_file_set(self.folder, last="summary.json") as draft:
-            write_steps(draft / "steps.parquet", self._steps)
+            write_steps(draft / "steps.parquet", self.steps)
             write_ledger(draft / "ledger.parquet", ledger)
-            write_diagnostics(draft / "diagnostics.parquet", self._diagnostics)
+            write_diagnostics(draft / "diagnostics.parquet", self.diagnostic_rows)
             if trace is not None:
                 trace.write(draft / "trace.json")
             write_json(draft / "summary.json", summary)
@@ -288,8 +279,7 @@ def _mean(values: Sequence[float | None] | Column) -> float | None:
 
 def write_json(path: Path, data: Mapping[str, Any]) -> None:
     """Write a JSON file atomically, with credentials redacted."""
-    with atomic_file(path) as draft:
-        draft.write_text(json.dumps(redact_data(data), indent=1) + "\n", encoding="utf-8")
+    write_text_atomically(path, json.dumps(redact_data(data), indent=1) + "\n")
 
 
 def params_sha256(params: Mapping[str, torch.Tensor]) -> str:

@@ -7,10 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
-from simdist.errors import InputError
 from simdist.results.io.schemas import (
-    Summary,
-    read_json,
+    read_summary,
 )
 
 #: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
@@ -33,7 +31,8 @@ def find_result_folders(path: Path) -> list[tuple[Path, Literal["finished", "unf
         folder = Path(name)
         subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))  # skip hidden temporary folders
         if "scenario.yaml" in files:
-            finished = "summary.json" in files and _has_steps(folder / "summary.json")
+            # An unreadable summary counts as finished, so that loading reports the error.
+            finished = "summary.json" in files and read_summary(folder).get("steps", True)
             found.append((folder, "finished" if finished else "unfinished"))
             subfolders.clear()
         elif TUNING_FILE in files:
@@ -41,14 +40,6 @@ def find_result_folders(path: Path) -> list[tuple[Path, Literal["finished", "unf
             if folder != path:
                 subfolders.clear()
     return found
-
-
-def _has_steps(path: Path) -> bool:
-    """Return whether a summary records any step; True if it is unreadable, so that loading reports the error."""
-    try:
-        return bool(read_json(path, Summary).get("steps", True))
-    except InputError:
-        return True
 
 
 def explain_missing_run(path: Path) -> str:

@@ -245,6 +245,14 @@ def read_json(path: Path, model: type[FileSchema]) -> dict[str, Any]:
     return _validate(path, data, model)
 
 
+def read_summary(folder: Path) -> dict[str, Any]:
+    """Return a run folder's ``summary.json``, or an empty dict if the file is missing or corrupt."""
+    try:
+        return read_json(folder / "summary.json", Summary)
+    except InputError:
+        return {}
+
+
 def read_yaml(path: Path, model: type[FileSchema] = SavedScenario) -> dict[str, Any]:
     """Read a YAML mapping, validate it against ``model``, and return it unchanged.
 

@@ -18,7 +18,7 @@ from simdist.files.remote import check_ownership, claim_url, get_basename, is_ur
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
 from simdist.results.io.model_files import WEIGHTS_PATH
 from simdist.results.io.output_folder import detect_folder_kind
-from simdist.results.io.schemas import Summary, read_json
+from simdist.results.io.schemas import read_summary
 from simdist.url_redaction import redact
 
 #: the files needed to determine which runs of a sweep are finished
@@ -134,18 +134,11 @@ def open_output(
         # Download only the status files of finished runs, but all files of the runs to be resumed.
         pull(out, folder, lambda name: name.rpartition("/")[2] in _STATUS_FILES)
         for point in folder.glob("*/scenario.yaml"):
-            if not _is_finished(point.parent):
+            if read_summary(point.parent).get("status") != "done":
                 pull(out, point.parent, below=point.parent.name)
 
     with _staged(out, tell, prepare, mirror=True, wholly=kind == "run") as location:
         yield location
-
-
-def _is_finished(run: Path) -> bool:
-    try:
-        return read_json(run / "summary.json", Summary).get("status") == "done"
-    except InputError:
-        return False
 
 
 @contextmanager

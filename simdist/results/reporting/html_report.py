@@ -23,7 +23,7 @@ from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data, build_target_data
@@ -101,8 +101,7 @@ def write_report(
         texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
         (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
-        with atomic_file(page) as draft:
-            draft.write_text(_render(comparison, used, figures, images, folder), encoding="utf-8")
+        write_text_atomically(page, _render(comparison, used, figures, images, folder))
     except OSError as error:
         raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page

@@ -14,9 +14,9 @@ from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.results.config_diff import flatten_with_indices
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
-from simdist.results.io.schemas import Environment, Summary, hash_scenario, read_json, read_yaml
+from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import warn_of_reuse
@@ -82,14 +82,6 @@ def expand_sweep(sweep: Sweep) -> list[Point]:
         InputError: if a combination is not a valid scenario.
     """
     return combinations.expand_grid(sweep.base, sweep.over, sweep.fixed, sweep.methods)
-
-
-def read_summary(folder: Path) -> dict[str, Any]:
-    """Return a run folder's ``summary.json``, or an empty dict if the file is missing or corrupt."""
-    try:
-        return read_json(folder / "summary.json", Summary)
-    except InputError:
-        return {}
 
 
 def is_point_finished(
@@ -230,8 +222,8 @@ def relabel(folder: Path, label: str | None) -> None:
     file = folder / "scenario.yaml"
     saved = read_yaml(file)
     if saved.get(LABEL) != label:
-        with lock_folder(folder), atomic_file(file) as draft:
-            draft.write_text(dump_yaml({**saved, LABEL: label}), encoding="utf-8")
+        with lock_folder(folder):
+            write_text_atomically(file, dump_yaml({**saved, LABEL: label}))
 
 
 def run_sweep(
@@ -269,8 +261,8 @@ def run_sweep(
         all_points = [renamed.get(point.name, point) for point in all_points]
         ready = find_finished_points(all_points, out, or_diverged=or_diverged)
         warn_of_reuse(out)
-        with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
-            draft.write_text(sweep.to_yaml(), encoding="utf-8")
+        with claim.initializing():
+            write_text_atomically(out / "sweep.yaml", sweep.to_yaml())
         publish(out / "sweep.yaml")
         for point in renamed.values():
             relabel(out / point.name, point.scenario.label)
