@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -97,6 +97,11 @@ def suggest(got: str, known: Iterable[str]) -> str:
     """
     near = difflib.get_close_matches(got, list(known), n=1, cutoff=0.5)
     return f" Did you mean {near[0]!r}?" if near else ""
+
+
+def join_first(names: Sequence[str], limit: int) -> str:
+    """Join up to ``limit`` names with commas, and count the others, as in ``a, b and 3 more``."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
 def format_command(*words: str | Path) -> str:

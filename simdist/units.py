@@ -186,13 +186,14 @@ def format_rate(bits_per_second: float) -> str:
     return _format_with_prefix(bits_per_second, [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "bit/s")
 
 
-def format_size(size: float) -> str:
-    """Format a size in bytes with a decimal prefix.
+def format_size(size: float, digits: int | None = None) -> str:
+    """Format a size in bytes with a decimal prefix, optionally rounded to fewer than six significant ``digits``.
 
-    >>> format_size(1_500_000)
-    '1.5MB'
+    >>> format_size(1_500_000), format_size(999_800, digits=3)
+    ('1.5MB', '1MB')
     """
-    return _format_with_prefix(float(size), [(1e15, "P"), (1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "B")
+    size = float(size if digits is None else f"{size:.{digits}g}")
+    return _format_with_prefix(size, [(1e15, "P"), (1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")], "B")
 
 
 def format_time(seconds: float) -> str:

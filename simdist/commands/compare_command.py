@@ -100,8 +100,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
             ({"key": key, "A": _format_setting(a), "B": _format_setting(b)}, {}) for key, (a, b) in settings.items()
         ]
-        for table in build_sweep_tables(texts, console.width):
-            console.print(table)
+        console.print(*build_sweep_tables(texts, console.width))
     else:
         print("\nThe settings are the same.")
     print("\nResults")
@@ -109,8 +108,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     rows = [_row(title, numbers[key], write) for key, title, write in METRIC_ROWS if key in measured]
     for (purpose, axis), pair in sent.items():
         rows.append(_row(f"  {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
-    for table in build_sweep_tables(rows, console.width):
-        console.print(table)
+    console.print(*build_sweep_tables(rows, console.width))
     print()
     for title, (a, b) in hashes.items():
         if a is not None and b is not None:

@@ -97,7 +97,7 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
     if memory := summary.get("peak_memory"):
         capacity = f" of {format_size(memory['device_bytes'])}" if memory["device_bytes"] else ""
-        used, reserved = (format_size(float(f"{memory[key]:.3g}")) for key in ("in_use_bytes", "reserved_bytes"))
+        used, reserved = (format_size(memory[key], digits=3) for key in ("in_use_bytes", "reserved_bytes"))
         sizes = f"{used} in use, {reserved} reserved"
         lines.insert(1, f"Peak memory: {memory['verdict']} ({sizes}{capacity}, on rank {memory['rank']}).")
     return "\n".join(lines)

@@ -73,44 +73,41 @@ def _json_fallback(value: Any) -> Any:
 
 def report_error(error: BaseException) -> int:
     """Print one message on stderr and return the exit status."""
-    debug = options["debug"]
-    if debug and not isinstance(error, KeyboardInterrupt):
-        typer.echo(redact("".join(traceback.format_exception(error))), err=True, nl=False)
     if isinstance(error, KeyboardInterrupt):
         text = redact(str(error)) or "interrupted"
         typer.echo(f"{text[:1].upper()}{text[1:]}", err=True)
         return 130
+    if options["debug"]:
+        typer.echo(redact("".join(traceback.format_exception(error))), err=True, nl=False)
+    message, status = _explain(error)
+    typer.echo(f"Error: {message}", err=True)
+    return status
+
+
+def _explain(error: BaseException) -> tuple[str, int]:
+    """Return the message and the exit status for an error."""
     from simdist.user_frames import describe_error, is_from_user_code  # imports pydantic
 
     if isinstance(error, SimdistError):
-        typer.echo(f"Error: {_shorten(describe_error(error))}", err=True)
-        return error.exit_status
+        return _shorten(describe_error(error)), error.exit_status
     if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
-        typer.echo(f"Error: got the path {_shorten(repr(error.filename))}; expected a shorter file name", err=True)
-        return InputError.exit_status
+        return f"got the path {_shorten(repr(error.filename))}; expected a shorter file name", InputError.exit_status
     from pydantic import ValidationError
 
     if isinstance(error, ValidationError):
         from simdist.scenario.validation_errors import format_validation_error
 
-        typer.echo(f"Error: {_shorten(format_validation_error(error))}", err=True)
-        return InputError.exit_status
+        return _shorten(format_validation_error(error)), InputError.exit_status
     from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
 
     if is_out_of_memory(error):  # A run that has already started reports this itself.
-        typer.echo(
-            f"Error: this machine does not have enough memory for the scenario{format_failed_allocation(error)}; use "
-            "a smaller "
-            "workload, fewer workers, or `simdist plan`, which needs only shapes",
-            err=True,
-        )
-        return InputError.exit_status
+        problem = f"this machine does not have enough memory for the scenario{format_failed_allocation(error)}"
+        advice = "use a smaller workload, fewer workers, or `simdist plan`, which needs only shapes"
+        return f"{problem}; {advice}", InputError.exit_status
     if is_from_user_code(error):
-        typer.echo(f"Error: {_shorten(describe_error(error))}", err=True)
-        return RunError.exit_status
-    hint = "" if debug else " Run 'simdist --debug ...' for a traceback."
-    typer.echo(f"Error: internal error in simdist: {type(error).__name__}: {_shorten(str(error))}.{hint}", err=True)
-    return RunError.exit_status
+        return _shorten(describe_error(error)), RunError.exit_status
+    hint = "" if options["debug"] else " Run 'simdist --debug ...' for a traceback."
+    return f"internal error in simdist: {type(error).__name__}: {_shorten(str(error))}.{hint}", RunError.exit_status
 
 
 def _shorten(text: str) -> str:

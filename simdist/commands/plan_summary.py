@@ -90,7 +90,7 @@ def describe_step(plan: RunEstimate) -> str:
 
 def round_size(size: float | None) -> str:
     """Format bytes with three significant digits, or None as a dash."""
-    return "-" if size is None else format_size(float(f"{size:.3g}"))
+    return "-" if size is None else format_size(size, digits=3)
 
 
 def describe_time(plan: RunEstimate, tokens: float | None) -> str:

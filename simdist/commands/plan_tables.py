@@ -116,7 +116,7 @@ _PURPOSES = {"optimizer": "optimizer", "grad_reduce": "gradient compression", "o
 
 def _size(size: float | None, nothing: str = "-") -> str:
     """Format bytes with four significant digits."""
-    return nothing if not size else format_size(float(f"{size:.4g}"))
+    return nothing if not size else format_size(size, digits=4)
 
 
 def format_flops(flops: float) -> str:

@@ -160,8 +160,7 @@ def _show(found: Sequence[Table], below_the_first: str = "", show_significance: 
         else:
             first, *others = table.headings
             rows = [({first: row[0]}, dict(zip(others, row[1:], strict=True))) for row in table.texts]
-            for part in build_sweep_tables(rows, console.width):
-                console.print(part)
+            console.print(*build_sweep_tables(rows, console.width))
         if table.note:
             print(wrap(table.note))
         if below_the_first and table is found[0]:

@@ -53,8 +53,7 @@ def retime_command(
         print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flatten_config(fixed).items()))
     console = Console()
     rows = _rows_by_network(retimed[0], varied) if len(retimed) == 1 else _rows_by_run(retimed, varied)
-    for table in build_sweep_tables(rows, console.width):
-        console.print(table)
+    console.print(*build_sweep_tables(rows, console.width))
     if len(retimed) == 1:
         print("Columns after 'simulated' are per step; bytes are summed over all workers.")
     for line in dict.fromkeys(line for result in retimed for line in result.notes):

@@ -52,8 +52,7 @@ def print_sweep_table(outcomes: Sequence[PointOutcome], folder: Path, *, verbose
             results["status"] = outcome.status
         rows.append(({title: texts[index] for title, texts in columns.items()}, results))
     console = Console(width=get_width())
-    for table in build_sweep_tables(rows, console.width):
-        console.print(table)
+    console.print(*build_sweep_tables(rows, console.width))
     print(wrap("Bytes are per step, summed over all workers."))
 
 
@@ -68,7 +67,7 @@ def _read_slow_link_bytes(outcome: PointOutcome, folder: Path) -> float | None:
 
 
 def _format_bytes(size: float) -> str:
-    return format_size(float(f"{size:.4g}"))
+    return format_size(size, digits=4)
 
 
 def _format(value: float | None, formatter: Callable[[float], str]) -> str:

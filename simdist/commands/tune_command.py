@@ -73,8 +73,7 @@ def tune_command(
             setting = " ".join(f"{key}={value_label(value)}" for key, value in trial.changes.items())
             rows.append(({**({"method": label} if len(tuned) > 1 else {}), "setting": setting}, result))
     console = Console()
-    for table in build_sweep_tables(rows, console.width):
-        console.print(table)
+    console.print(*build_sweep_tables(rows, console.width))
     if len(tuned) == 1:
         sets = [f"--set={key}={value_label(value)}" for key, value in chosen[tuned[0].label].changes.items()]
         print(f"To run it on other seeds: {format_command('sweep', 'SCENARIO', *sets, '--over=seed=0,1,2')}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,6 +19,7 @@ from simdist.engines.ipc.rendezvous import (
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
+from simdist.machine.terminal import print_notice
 from simdist.ray.cluster import connect, disconnect, first_line, normalize_address
 from simdist.ray.failures import (
     describe_loss,
@@ -222,11 +222,10 @@ class ActorGroup:
             done, pending = ray.wait(pending, num_returns=1, timeout=None if self._quiet else SILENCE_SECONDS)
             if not done:
                 self._quiet = True
-                print(
-                    f"simdist: no reply from Ray actor {owner[pending[0]]} for {SILENCE_SECONDS} s; unless a step "
+                print_notice(
+                    f"no reply from Ray actor {owner[pending[0]]} for {SILENCE_SECONDS} s; unless a step "
                     "takes this long, check that all nodes can reach Ray's worker ports on this machine and on each "
-                    "other",
-                    file=sys.stderr,
+                    "other"
                 )
                 continue
             actor = owner[done[0]]

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from simdist.errors import InputError
+from simdist.errors import InputError, join_first
 from simdist.ray.internals import find_private
 
 #: Timeouts, in seconds, for opening the connection and for the reply of the Ray head.
@@ -150,10 +150,9 @@ def _check_local_node(what: str, head: str, nodes: Sequence[_Node]) -> None:
     local_nodes = [node for node in nodes if node.id in local]
     if not local_nodes:
         addresses = sorted({node.address for node in nodes})
-        more = f" and {len(addresses) - 4} more" if len(addresses) > 4 else ""
         raise InputError(
             f"{what}, but this machine is not a node of that Ray cluster (its nodes: "
-            f"{', '.join(addresses[:4])}{more}); expected the command to run on one of its nodes. Either join the "
+            f"{join_first(addresses, 4)}); expected the command to run on one of its nodes. Either join the "
             f"cluster without offering CPUs: `ray start --address={head} --num-cpus=0`; or submit the command as a "
             f"job: {submit}"
         )

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
 from simdist.ray.cluster import count_cores, default_actors, keep_connected, normalize_address
 from simdist.ray.failures import RayletAddress
@@ -70,10 +70,9 @@ class ActorPlacement:
             timeout = GROW_SECONDS if growing else PLACE_SECONDS
             if not announced:
                 autoscaler_note = f"its autoscaler has {IDLE_SECONDS} s to start adding nodes; " if growing else ""
-                print(
-                    f"simdist: waiting for resources on the Ray cluster for {self._describe_request()}: "
-                    f"{_describe_free_resources()}; {autoscaler_note}giving up after {timeout} s",
-                    file=sys.stderr,
+                print_notice(
+                    f"waiting for resources on the Ray cluster for {self._describe_request()}: "
+                    f"{_describe_free_resources()}; {autoscaler_note}giving up after {timeout} s"
                 )
                 announced = True
             elif time.monotonic() > started + timeout:
@@ -256,11 +255,10 @@ def warn_if_crowded(actors: int, threads: int) -> None:
     suggestion = (
         f"engine.actors={fits}" if fits * threads <= available else f"engine.actors=1 and engine.threads={available}"
     )
-    print(
-        f"simdist: warning: engine.actors: got {actors} actors{with_threads} on {available} cores: they compete for "
+    print_notice(
+        f"warning: engine.actors: got {actors} actors{with_threads} on {available} cores: they compete for "
         f"cores, and each is a process with its own copy of the data and model; expected {suggestion}, which gives "
-        "the same results faster",
-        file=sys.stderr,
+        "the same results faster"
     )
 
 

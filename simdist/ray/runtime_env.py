@@ -12,7 +12,6 @@ import os
 import pickle
 import re
 import stat
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -21,7 +20,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from simdist.errors import InputError
+from simdist.errors import InputError, join_first
+from simdist.machine.terminal import print_notice
 from simdist.ray.internals import find_private, patch_private
 from simdist.registry import collect_notebook_definitions, register_notebook_definitions
 
@@ -69,7 +69,7 @@ def build_runtime_env() -> dict[str, Any]:
         if outward := sorted(path for path in excluded if home and _points_outside(home, path)):
             _notify_once(
                 "symlinks that point outside the working directory are not uploaded to the nodes: "
-                f"{_format_paths(outward)}; if the nodes need a target, copy it into the directory, or use its real "
+                f"{join_first(outward, 3)}; if the nodes need a target, copy it into the directory, or use its real "
                 "path if all nodes have it"
             )
     if home:
@@ -138,11 +138,7 @@ def measure_upload_sizes(folder: Path, excludes: Sequence[str]) -> dict[str, int
 @cache
 def _notify_once(message: str) -> None:
     """Print a notice to stderr only once, even if a restarted run attaches again."""
-    print(f"simdist: {message}", file=sys.stderr)
-
-
-def _format_paths(paths: Sequence[str]) -> str:
-    return ", ".join(paths[:3]) + (f" and {len(paths) - 3} more" if len(paths) > 3 else "")
+    print_notice(message)
 
 
 def find_unuploadable_paths(folder: str) -> Iterator[str]:

@@ -72,7 +72,7 @@ def describe_memory_shortage(summary: Mapping[str, Any]) -> list[str]:
     memory = summary.get("peak_memory") or {}
     if not (device := memory.get("device_bytes")) or memory["reserved_bytes"] <= device:
         return []
-    needed = format_size(float(f"{memory['reserved_bytes']:.3g}"))
+    needed = format_size(memory["reserved_bytes"], digits=3)
     return [f"does not fit in memory ({needed} reserved of {format_size(device)} per worker)"]
 
 

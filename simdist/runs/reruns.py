@@ -7,7 +7,7 @@ from pathlib import Path
 
 from simdist.caller_warnings import warn_caller
 from simdist.compat.scenarios import infer_release
-from simdist.errors import InputError
+from simdist.errors import InputError, join_first
 from simdist.files.folder_format import check_folder, find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml
@@ -34,8 +34,7 @@ def warn_of_rerun(source: str | Path) -> None:
 def warn_of_reuse(folder: Path) -> None:
     """Warn if a sweep or tuning folder holds earlier runs whose losses this release would compute differently."""
     if affected := _find_affected(find_run_folders(folder)):
-        names = [str(run.relative_to(folder)) for run in affected]
-        listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        listed = join_first([str(run.relative_to(folder)) for run in affected], 3)
         warn_caller(
             f"{folder} holds runs ({listed}) of {_describe(affected.values())}. They are kept, but are not "
             "comparable with new runs. Choose another --out to train all of them under one revision",

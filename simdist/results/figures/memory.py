@@ -53,7 +53,7 @@ def plot_memory_over_step(
     peak_bytes = sum(peak.sizes.values())
     late = peak.end > 0.7 * seconds[-1]
     axes.annotate(
-        f"{_size(peak_bytes)} in use",
+        f"{format_size(peak_bytes, digits=4)} in use",
         (peak.begin if late else peak.end, peak_bytes / 1e9),
         xytext=(-5 if late else 5, 0),
         textcoords="offset points",
@@ -61,9 +61,9 @@ def plot_memory_over_step(
         ha="right" if late else "left",
         bbox={"facecolor": "white", "edgecolor": "none", "pad": 1.0, "alpha": 0.85},
     )
-    lines = {f"reserved: {_size(reserved)}": (reserved, (0, (1, 1.3)), "left")}
+    lines = {f"reserved: {format_size(reserved, digits=4)}": (reserved, (0, (1, 1.3)), "left")}
     if device is not None and device < 2 * reserved:
-        lines[f"{name}: {_size(device)}"] = device, (0, (5, 2)), "right"
+        lines[f"{name}: {format_size(device, digits=4)}"] = device, (0, (5, 2)), "right"
     for text, (size, dashes, side) in lines.items():
         axes.axhline(size / 1e9, color="black", linestyle=dashes, linewidth=1.2)
         place = seconds[0] if side == "left" else seconds[-1]
@@ -91,7 +91,3 @@ def _label_phases(axes: Axes, course: Sequence[MemoryInterval], phases: Sequence
     axes.tick_params(axis="x", which="minor", length=8)
     axes.grid(False, axis="x")
     axes.set_xlabel("Stage with the most memory, while the pipeline is full (not to scale)")
-
-
-def _size(size: float) -> str:
-    return format_size(float(f"{size:.4g}"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from simdist.errors import join_first
 from simdist.launcher.protocol import ShapeReport
 from simdist.timing.compute.device_specs import SAFETY_MARGIN
 from simdist.timing.compute.settings import ComputeSettings
@@ -36,15 +37,10 @@ def assess_memory(memory: Mapping[str, Any], compute: ComputeSettings) -> dict[s
 def review_shapes(reports: Sequence[tuple[int, ShapeReport]]) -> list[str]:
     """Return the notes on the lines that read placeholders, and on the files that were left alone."""
     notes = []
-    if lines := _join([line for _, report in reports for line in report.reads], _MAX_LINES):
+    if lines := join_first([*dict.fromkeys(line for _, report in reports for line in report.reads)], _MAX_LINES):
         notes.append(
             f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
         )
-    if files := _join([file for _, report in reports for file in report.spared], _MAX_FILES):
+    if files := join_first([*dict.fromkeys(file for _, report in reports for file in report.spared)], _MAX_FILES):
         notes.append(f"--shapes-only saves no weights and changes no existing file, so it left out changes to {files}")
     return notes
-
-
-def _join(names: Sequence[str], limit: int) -> str:
-    names = [*dict.fromkeys(names)]
-    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
