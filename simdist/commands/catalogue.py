@@ -8,7 +8,7 @@ from typing import Any
 from simdist.codecs import codecs
 from simdist.communication.algorithms import collectives
 from simdist.named_config import ComponentKind
-from simdist.registry import get_doc_summary
+from simdist.registry import Registry, get_doc_summary
 from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, SCHEDULE, WORKLOAD, Scenario
 from simdist.scenario.privacy import NOISE, PrivacySettings
 from simdist.scenario.schema_docs import describe_settings
@@ -20,16 +20,12 @@ from simdist.tracking import trackers
 Rows = list[tuple[str, str]]
 
 
+def _summarize(registry: Registry[Any], prefix: str = "") -> Rows:
+    return [(prefix + name, get_doc_summary(cls)) for name, cls in registry.items()]
+
+
 def _rows_for(kind: ComponentKind) -> Callable[[], Rows]:
-    return lambda: [(name, get_doc_summary(cls)) for name, cls in kind.load_registry().items()]
-
-
-def _codecs() -> Rows:
-    stateless = [(name, get_doc_summary(cls)) for name, cls in codecs.items()]
-    # Also list stateful compressors and robust aggregators, which are set under compression.<axis>.
-    return stateless + [
-        (f"compression: {name}", get_doc_summary(cls)) for name, cls in COMPRESSION.load_registry().items()
-    ]
+    return lambda: _summarize(kind.load_registry())
 
 
 def _devices() -> Rows:
@@ -46,23 +42,20 @@ def _models() -> Rows:
     return [(name, preset.summary) for name, preset in presets.items()]
 
 
-def _collectives() -> Rows:
-    return [(name, get_doc_summary(cls)) for name, cls in collectives.items()]
-
-
 CATEGORIES: dict[str, Callable[[], Rows]] = {
     "optimizers": _rows_for(OPTIMIZER),
-    "codecs": _codecs,
+    # Also list stateful compressors and robust aggregators, which are set under compression.<axis>.
+    "codecs": lambda: _summarize(codecs) + _summarize(COMPRESSION.load_registry(), "compression: "),
     "compressions": _rows_for(COMPRESSION),
     "topologies": _rows_for(NETWORK),
-    "collectives": _collectives,
+    "collectives": lambda: _summarize(collectives),
     "overlap": _rows_for(OVERLAP),
     "workloads": _rows_for(WORKLOAD),
     "models": _models,
     "schedules": _rows_for(SCHEDULE),
     "devices": _devices,
     "stragglers": _rows_for(STRAGGLERS),
-    "trackers": lambda: [(name, get_doc_summary(tracker)) for name, tracker in trackers.items()],
+    "trackers": lambda: _summarize(trackers),
     "attacks": _rows_for(ATTACK),
     "noises": _rows_for(NOISE),
 }

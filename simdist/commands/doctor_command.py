@@ -16,7 +16,6 @@ from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import machine_memory
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.results.io.run_reader import read_run
-from simdist.results.io.schemas import Summary, read_json
 from simdist.runs import runner
 from simdist.runs.builders import build_task
 from simdist.scenario import Scenario
@@ -131,7 +130,6 @@ def _self_test() -> tuple[str, str, str]:
     try:
         with locked_tempdir() as scratch:
             run = read_run(runner.run(scenario, out=scratch / "run", progress=False))
-            summary = read_json(run.path / "summary.json", Summary)
     except SimdistError as error:
         return "self-test", "failed", f"self-test: {error}"
     # A unit of S bytes on F shards costs (F - 1) S bytes per collective: a forward all-gather, a backward all-gather
@@ -142,9 +140,9 @@ def _self_test() -> tuple[str, str, str]:
         for param in unit.params
     )
     expected = scenario.steps * (scenario.mesh.shards - 1) * payload_bytes
-    sent, losses = summary["sent_bytes_total"], run.steps["train_loss"]
+    sent, losses = run.summary["sent_bytes_total"], run.steps["train_loss"]
     description = (
-        f"{scenario.workers} workers, {scenario.steps} steps in {summary['wall_seconds']:.1f} s, loss "
+        f"{scenario.workers} workers, {scenario.steps} steps in {run.summary['wall_seconds']:.1f} s, loss "
         f"{losses[0]:.2f} to {losses[-1]:.2f}, {sent:,} bytes sent"
     )
     if sent != expected:

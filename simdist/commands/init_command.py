@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from string import Template
 
@@ -175,41 +177,36 @@ def init_method(kind: str) -> None:
     print(f"Wrote {METHOD_FILE}. Edit its class, then test it and compare it with: python {METHOD_FILE}")
 
 
-def _write_new_file(path: Path, text: str) -> None:
-    try:
-        with path.open("x", encoding="utf-8") as file:
-            file.write(text)
-    except OSError as error:
-        raise _write_error(path, error) from error
-
-
 def find_examples() -> Path:
     """Return the folder of example scenarios, in an installed wheel or a source checkout."""
     return next(folder for folder in _EXAMPLE_FOLDERS if folder.is_dir())
 
 
+def _write_new_file(path: Path, text: str) -> None:
+    with _creating(path), path.open("x", encoding="utf-8") as file:
+        file.write(text)
+
+
 def _copy_examples() -> None:
-    home = find_examples()
-    try:
+    with _creating(FOLDER):
         FOLDER.mkdir()
-        for file in sorted(home.iterdir()):
+        for file in sorted(find_examples().iterdir()):
             if file.suffix in (".py", ".ipynb"):
                 shutil.copyfile(file, FOLDER / file.name)
-    except OSError as error:
-        raise _write_error(FOLDER, error) from error
     print(f"Wrote {FOLDER}/. Start with: python {FOLDER}/quickstart.py")
 
 
 def _copy_docs() -> None:
-    home = find_examples().with_name(DOCS)
-    try:
-        shutil.copytree(home, DOCS)
-    except OSError as error:
-        raise _write_error(Path(DOCS), error) from error
+    with _creating(Path(DOCS)):
+        shutil.copytree(find_examples().with_name(DOCS), DOCS)
     print(f"Wrote {DOCS}/. Start with {DOCS}/index.md")
 
 
-def _write_error(place: Path, error: OSError) -> InputError:
-    if isinstance(error, FileExistsError):
-        return InputError(f"{place} already exists; rename it, or change to another folder")
-    return InputError(f"cannot write {place} here: {error.strerror}; change to a writable folder")
+@contextmanager
+def _creating(place: Path) -> Iterator[None]:
+    try:
+        yield
+    except FileExistsError as error:
+        raise InputError(f"{place} already exists; rename it, or change to another folder") from error
+    except OSError as error:
+        raise InputError(f"cannot write {place} here: {error.strerror}; change to a writable folder") from error

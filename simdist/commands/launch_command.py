@@ -9,6 +9,7 @@ from typing import Any
 
 from simdist.errors import InputError, format_command
 from simdist.machine.terminal import print_notice
+from simdist.results.imported_losses import describe_ending
 from simdist.runs.launch.driver import launch_script
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import retime_run
@@ -77,12 +78,7 @@ def run_launch(
         for changes, result in retimed or [({}, summary)]:
             title = ", ".join(f"{key}={value}" for key, value in changes.items() if key != "network.bandwidth")
             print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes)))
-        retime = format_command(
-            "retime",
-            shown(folder),
-            "--over",
-            "network.bandwidth=10Mbit/s,1Gbit/s",
-        )
+        retime = format_command("retime", shown(folder), "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
         print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")
     others = {"retimed": [{"changes": changes, **result} for changes, result in retimed]} if retimed else {}
@@ -105,13 +101,9 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
 
 def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:
     seconds, steps = summary["simulated_seconds"], summary["steps"]
-    kind, key = (
-        ("training", "final_train_loss") if summary["final_val_loss"] is None else ("validation", "final_val_loss")
-    )
-    end = "until it diverged" if summary["status"] == "diverged" else f"to {kind} loss {summary[key]:.4g}"
     total = format_days(seconds / SECONDS_PER_DAY)
     return [
-        f"{total} {end} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
+        f"{total} {describe_ending(summary)} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
         f"The losses are from {summary['imported_losses']['file']}, which must have this script's global batch.",
     ]
 

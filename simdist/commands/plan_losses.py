@@ -8,7 +8,7 @@ from typing import Any
 
 from simdist.commands.plan_header import format_plan_header
 from simdist.errors import format_command
-from simdist.results.imported_losses import describe_estimate
+from simdist.results.imported_losses import describe_ending, describe_estimate
 from simdist.runs.estimate.imported_folders import write_imported_runs
 from simdist.runs.estimate.imported_run import ImportedRun, describe_batch
 from simdist.runs.estimate.notes import list_plan_notes
@@ -47,12 +47,7 @@ def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: flo
 def _describe_result(run: ImportedRun) -> str:
     summary, counted = run.summary, run.recorded.counted
     seconds, steps = summary["simulated_seconds"], summary["steps"]
-    if summary["status"] == "diverged":
-        end = "until it diverged"
-    elif summary["final_val_loss"] is None:
-        end = f"to training loss {summary['final_train_loss']:.4g}"
-    else:
-        end = f"to validation loss {summary['final_val_loss']:.4g}"
+    end = describe_ending(summary)
     return (
         f"{format_days(seconds / SECONDS_PER_DAY)} {end} (imported from {summary['imported_losses']['file']}).\n"
         f"  {steps:,} steps of {format_time(seconds / steps)}, "

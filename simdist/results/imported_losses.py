@@ -27,3 +27,12 @@ def describe_files(summaries: Sequence[Mapping[str, Any]]) -> str:
 def describe_estimate(steps: int | None) -> list[str]:
     """Return a note if a run's times are not exact, given its ``estimated_from_steps``."""
     return [f"the steps do not repeat exactly, so the run is estimated from a sample of {steps:,}"] if steps else []
+
+
+def describe_ending(summary: Mapping[str, Any]) -> str:
+    """Return the words that follow a run's duration, such as ``to validation loss 2.9``."""
+    if summary["status"] == "diverged":
+        return "until it diverged"
+    if summary["final_val_loss"] is None:
+        return f"to training loss {summary['final_train_loss']:.4g}"
+    return f"to validation loss {summary['final_val_loss']:.4g}"

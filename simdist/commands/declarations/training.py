@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -29,9 +31,6 @@ from simdist.commands.options import (
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
 
 app = typer.Typer()
 
@@ -96,21 +95,18 @@ def run(
     The folder of a launched script repeats that launch.
     """
     _preload_ray_workers(changes, engine, ray_address)
-    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.launch_loading import load_launch
     from simdist.scenario.loading import load_scenario, parse_set
 
     overrides = collect_overrides(prepend_network(network, changes), engine)
-    from simdist.runs.reruns import warn_of_rerun
-
-    with block_bundled_imports(scenario, [parse_set(overrides), track], trust):
-        warn_of_rerun(scenario)
+    with _open_source(scenario, [parse_set(overrides), track], trust):
         if (launch := load_launch(scenario, parse_set(overrides))) is not None:
             from simdist.commands.relaunch_command import repeat_launch
 
             return repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
         resolved = load_scenario(scenario, overrides)
-        _check_ray_address(resolved, ray_address)
+        if ray_address is not None and (name := resolved.engine.name) != "ray":
+            raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")
         from simdist.results.io.staging import open_output
         from simdist.runs import runner
         from simdist.runs.callbacks import RunCallbacks
@@ -198,15 +194,11 @@ def sweep(
     Finished runs are skipped, so rerunning the command resumes the sweep.
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
-    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
     overrides = collect_overrides(prepend_network(network, changes, over), engine)
     networks = parse_over(retime or [], "--retime")
-    from simdist.runs.reruns import warn_of_rerun
-
-    with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
-        warn_of_rerun(scenario)
+    with _open_source(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         resolved = load_sweep(scenario, overrides, over or [])
         from simdist.commands.sweep_command import sweep_command
 
@@ -251,14 +243,10 @@ def tune(
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.tune_command import tune_command
-    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import load, parse_over, parse_set
 
     overrides = collect_overrides(changes, engine)
-    from simdist.runs.reruns import warn_of_rerun
-
-    with block_bundled_imports(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
-        warn_of_rerun(scenario)
+    with _open_source(scenario, [parse_set(overrides), parse_over(over or []), track], trust):
         return tune_command(
             load(scenario, overrides),
             {"over": parse_over(over or []), "seeds": seeds.split(","), "trials": trials, "metric": metric},
@@ -294,16 +282,12 @@ def study(
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.study_command import study_command
-    from simdist.files.import_trust import block_bundled_imports
     from simdist.scenario.loading import parse_set
     from simdist.studies.loading import find_study_folder, load_study
     from simdist.studies.overrides import override_study
 
     overrides = parse_set(collect_overrides(changes, engine))
-    from simdist.runs.reruns import warn_of_rerun
-
-    with block_bundled_imports(file, [overrides, track], trust):
-        warn_of_rerun(file)
+    with _open_source(file, [overrides, track], trust):
         resolved = override_study(load_study(file, quick=quick), overrides)
         folder = out or find_study_folder(file, quick=quick)
         return study_command(
@@ -316,6 +300,17 @@ def study(
             apart=as_json,
             verbose=verbose,
         )
+
+
+@contextmanager
+def _open_source(source: str, given: list[Any], trust: bool) -> Iterator[None]:
+    """Block code stored with ``source`` unless it is trusted or ``given`` names it, and warn of changed numerics."""
+    from simdist.files.import_trust import block_bundled_imports
+    from simdist.runs.reruns import warn_of_rerun
+
+    with block_bundled_imports(source, given, trust):
+        warn_of_rerun(source)
+        yield
 
 
 def _preload_ray_workers(
@@ -334,10 +329,3 @@ def _read_result(folder: Path, shown: str) -> dict[str, Any]:
     from simdist.results.io.schemas import Summary, read_json
 
     return {"folder": shown, **read_json(folder / "summary.json", Summary)}
-
-
-def _check_ray_address(scenario: Scenario, ray_address: str | None) -> None:
-    if ray_address is not None and scenario.engine.name != "ray":
-        raise InputError(
-            f"--ray-address: got {ray_address!r} with engine {scenario.engine.name!r}; expected --engine ray with it"
-        )
