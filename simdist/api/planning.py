@@ -106,7 +106,7 @@ def plan(
     given = set(fixed) if is_bare_model(model) else {"wire"}
     if any(scenario.losses for scenario in points.values()):
         from simdist.api.loading import load
-        from simdist.runs.estimate.imported_folders import write_imported_runs
+        from simdist.runs.estimate.imported_run import write_imported_runs
 
         folder, runs = write_imported_runs(points, None if out is None else Path(out))
         _print_unused(note for own in list_plan_notes([run.recorded for run in runs.values()], given) for note in own)

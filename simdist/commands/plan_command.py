@@ -9,8 +9,13 @@ from typing import Any
 
 from simdist.commands.plan_header import describe_training, format_plan_header, list_setup_lines
 from simdist.commands.plan_reduce_dtype import planner
-from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites
-from simdist.commands.plan_summary import CONVERGENCE_NOTE, describe_step, summarize_plan
+from simdist.commands.plan_summary import (
+    CONVERGENCE_NOTE,
+    describe_batch_split,
+    describe_step,
+    describe_unhelpful_sites,
+    summarize_plan,
+)
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.results.io.atomic import atomic_folder, write_text_atomically

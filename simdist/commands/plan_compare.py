@@ -10,15 +10,17 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from simdist.commands.plan_header import list_setup_lines
-from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites, name_sites
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     LIMIT_LABELS,
+    describe_batch_split,
     describe_bottleneck,
     describe_memory,
     describe_shortfall,
     describe_time,
+    describe_unhelpful_sites,
     format_options,
+    name_sites,
     round_size,
 )
 from simdist.commands.plan_tables import build_plan_tables

@@ -14,6 +14,7 @@ from simdist.files.loss_curves import BatchMismatchError, LossCurve, read_loss_c
 from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.limits import IMPORTED_STEP_LIMIT
 from simdist.results.io.operation_log import write_program
+from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import Recorder, write_diagnostics, write_json
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.retimed_tables import write_step_columns
@@ -23,7 +24,7 @@ from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.whole_run import list_custom_methods, plan_whole_run
 from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.replay_result import ReplayResult
-from simdist.scenario import Scenario
+from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
 from simdist.units import format_size
 from simdist.workloads.workload import Task
@@ -150,3 +151,44 @@ def _list_limits(scenario: Scenario, recorded: RunEstimate, repetition: Repetiti
             "declare the class's step pattern (docs/loss_curves.md)"
         )
     return notes
+
+
+def write_imported_runs(points: Mapping[str, Scenario], out: Path | None) -> tuple[Path, dict[str, ImportedRun]]:
+    """Join each scenario's plan with its loss curve, and return the output folder and the runs by name.
+
+    Args:
+        out: a new folder, by default under ``runs``. Several runs get a subfolder each.
+
+    Raises:
+        InputError: if a scenario has no curve or cannot be imported, or ``out`` is in use. Nothing is left in ``out``.
+    """
+    if missing := [name for name, scenario in points.items() if scenario.losses is None]:
+        raise InputError(f"losses: got none for {', '.join(missing)}; expected a file for every method, or for none")
+    first, runs = next(iter(points.values())), {}
+    folder = out or create_unique_folder(Path("runs") / first.name)
+    with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
+        for name, scenario in points.items():
+            try:
+                runs[name] = import_run(scenario)
+            except InputError as error:
+                if len(points) == 1:
+                    raise
+                raise InputError(f"{name}: {error}") from error
+        for name, run in runs.items():
+            run.write(folder / name if len(runs) > 1 else folder)
+        if len(runs) > 1:
+            (folder / "sweep.yaml").write_text(_build_sweep(points).to_yaml(), encoding="utf-8")
+            write_json(folder / "plan.json", {"plans": {name: run.to_dict() for name, run in runs.items()}})
+    return folder, runs
+
+
+def _build_sweep(points: Mapping[str, Scenario]) -> Sweep:
+    """Return a sweep with one method for each scenario, which orders a report and from which they can be replanned."""
+    first, labels = next(iter(points.values())), [scenario.label for scenario in points.values()]
+    methods = {
+        scenario.label if scenario.label and labels.count(scenario.label) == 1 else f"{index} {name[-50:]}": {
+            key: value for key, value in scenario if value != getattr(first, key) and key not in ("label", "steps")
+        }
+        for index, (name, scenario) in enumerate(points.items(), 1)
+    }
+    return Sweep(name=first.name, base=first, methods=methods)
