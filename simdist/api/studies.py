@@ -141,10 +141,8 @@ def study(
         if isinstance(settings, StudySettings):
             resolved = apply_quick_overrides(settings) if quick else settings
         else:
-            resolved, existing_folder = (
-                load_study(str(settings), quick=quick),
-                find_study_folder(str(settings), quick=quick),
-            )
+            resolved = load_study(str(settings), quick=quick)
+            existing_folder = find_study_folder(str(settings), quick=quick)
         folder = to_output_folder(out) or existing_folder or create_unique_folder(Path("runs") / resolved.name)
         publish = Exporter(track, board.warn_once)
         outcomes = run_study(resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish)

@@ -102,13 +102,9 @@ def _cells(plan: RunEstimate, plans: NamedPlans) -> Iterator[tuple[str, str, str
 
 
 def _format_compression_time(plan: RunEstimate) -> str:
-    return (
-        "assumed free"
-        if plan.scenario.compute.compresses_free
-        else format_time(plan.compressing)
-        if plan.compressing
-        else "-"
-    )
+    if plan.scenario.compute.compresses_free:
+        return "assumed free"
+    return format_time(plan.compressing) if plan.compressing else "-"
 
 
 _PURPOSES = {"optimizer": "optimizer", "grad_reduce": "gradient compression", "outer_sync": "outer compression"}

@@ -133,12 +133,8 @@ def _read_status(folder: Path, path: Path) -> RunStatus:
     progress, summary = folder / _PROGRESS_FILE, folder / "summary.json"
     try:
         if progress.exists():
-            return _running_status(
-                name,
-                folder,
-                ProgressSchema.model_validate(read_json(progress, ProgressSchema)).rows,
-                progress.stat().st_mtime,
-            )
+            rows = ProgressSchema.model_validate(read_json(progress, ProgressSchema)).rows
+            return _running_status(name, folder, rows, progress.stat().st_mtime)
         if summary.exists():
             return _final_status(name, Summary.model_validate(read_json(summary, Summary)))
     except (InputError, FileNotFoundError):

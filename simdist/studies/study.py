@@ -141,10 +141,8 @@ def _check_tuned_values(expected: Sequence[Point], out: Path) -> None:
     names = {point.name for point in expected}
     for run in find_run_folders(out):
         if run.name not in names and not is_vacant(run):
-            stale, reason = (
-                [*stale, str(run)],
-                f"got {str(run)!r}, which contains a renamed method with different tuned values",
-            )
+            stale.append(str(run))
+            reason = f"got {str(run)!r}, which contains a renamed method with different tuned values"
     for point in expected:
         try:
             is_point_finished(out / point.name, point.scenario.to_dict(), or_diverged=True)

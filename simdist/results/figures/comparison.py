@@ -205,14 +205,8 @@ def _best_by_workers(comparison: Comparison) -> ReportFigure:
     title = "Fastest method by worker count"
     found = build_worker_map(comparison)
     if found is None:
-        return ReportFigure(
-            "best_by_workers",
-            title,
-            "",
-            None,
-            "the methods were not compared at several worker counts",
-            applicable=False,
-        )
+        reason = "the methods were not compared at several worker counts"
+        return ReportFigure("best_by_workers", title, "", None, reason, applicable=False)
     tested = any(ranking.tested for _, ranking in found.rankings.values())
     rule = "A method is named where its lead is significant." if tested else UNTESTED_NOTE
     caption = f"Time to {found.target.goal}. {rule}"

@@ -102,9 +102,5 @@ def _list_worker_entries(
                     group = planner.groups.group_of(op.axis, worker)
                     if worker == group[0]:
                         plans = planner.select_plans(op.axis, op.op, op.payload_bytes, op.root)
-                        yield (
-                            step,
-                            ledger.make_collective_entry(
-                                op, [plans[planner.groups.by_axis[op.axis].index(group)]], group
-                            ),
-                        )
+                        plan = plans[planner.groups.by_axis[op.axis].index(group)]
+                        yield step, ledger.make_collective_entry(op, [plan], group)

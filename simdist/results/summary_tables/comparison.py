@@ -88,12 +88,8 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
             if verdict := ranking.at(at):
                 logs = [one[at] for one in times[verdict.leader].values()]
                 where = "each under its own network" if place == OWN_NETWORK else f"at {place}"
-                yield (
-                    f"first to {_goal(target)}, {where}",
-                    verdict,
-                    geomean_cell(mean_interval(logs), TIME_SCALES),
-                    "faster",
-                )
+                value = geomean_cell(mean_interval(logs), TIME_SCALES)
+                yield f"first to {_goal(target)}, {where}", verdict, value, "faster"
     goal = _goal(comparison.target)
     total = Cell(f"fewest total bytes per worker to {goal}", exported=f"fewest bytes to {goal}")
     counts = [(total, comparison.log_bytes)]
@@ -107,12 +103,8 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
             verdict = Verdict(silent[0], [*silent, *others][1], lead, tuple(silent[1:]), others)
             yield criterion, verdict, Cell(size_text(0), 0.0), "fewer"
         elif verdict := rank_methods(sent, comparison.final_losses).at():
-            yield (
-                criterion,
-                verdict,
-                geomean_cell(mean_interval([*sent[verdict.leader].values()]), SIZE_SCALES),
-                "fewer",
-            )
+            value = geomean_cell(mean_interval([*sent[verdict.leader].values()]), SIZE_SCALES)
+            yield criterion, verdict, value, "fewer"
 
 
 def _goal(target: Target) -> str:

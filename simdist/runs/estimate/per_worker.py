@@ -83,9 +83,8 @@ def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
     with translate_meta_errors(scenario):
         held, recording = dry_run.run(), dry_run.log
     flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
-    accounting.follow(
-        busiest := max(workers, key=lambda worker: sum(map(flops.__getitem__, recording.wave_indices[worker])))
-    )
+    busiest = max(workers, key=lambda worker: sum(map(flops.__getitem__, recording.wave_indices[worker])))
+    accounting.follow(busiest)
     StepReplay(timeline, accounting, recording).run(complete=True)
     accounting.finish(None)
     accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
@@ -94,10 +93,8 @@ def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
         spans = accounting.spans[step]
         spans.sort(key=lambda span: span.wave)
         fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
-        phases, axes = (
-            split_phases(spans, accounting.starts[step] - accounting.starts[step - 1]),
-            Counter(parse_axis(axis)[0] for axis, *_ in fused),
-        )
+        phases = split_phases(spans, accounting.starts[step] - accounting.starts[step - 1])
+        axes = Counter(parse_axis(axis)[0] for axis, *_ in fused)
         times.append(
             StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
         )

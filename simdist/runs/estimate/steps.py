@@ -232,7 +232,8 @@ def translate_meta_errors(scenario: Scenario) -> Iterator[None]:
         frames = traceback.extract_tb(cause.__traceback__)
         ours = [frame for frame in frames if "site-packages" not in frame.filename] or frames
         where = f"{Path(ours[-1].filename).name}, line {ours[-1].lineno}"
-        methods = [scenario.optimizer.name, *(x.name for x in _compressions(scenario)), scenario.workload.name]
+        compressors = [x.name for x in (scenario.compression.replicas, scenario.compression.shards) if x is not None]
+        methods = [scenario.optimizer.name, *compressors, scenario.workload.name]
         methods += [] if scenario.schedule.name in schedules.names() else [scenario.schedule.name]
         reason = str(cause).strip().partition("\n")[0]
         raise InputError(
@@ -240,8 +241,3 @@ def translate_meta_errors(scenario: Scenario) -> Iterator[None]:
             "plan` only has shapes; expected methods whose messages and steps do not depend on values, or run a "
             "small model instead"
         ) from error
-
-
-def _compressions(scenario: Scenario) -> list[Any]:
-    both = (scenario.compression.replicas, scenario.compression.shards)
-    return [method for method in both if method is not None]

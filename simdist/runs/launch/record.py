@@ -98,15 +98,8 @@ class LaunchRecord:
 
     def _complete_row(self, sent: int, row: dict[str, Any]) -> None:
         self._sent += sent
-        per_worker = sent / len(self.step_counts)
-        self._add_row(
-            {
-                **row,
-                "sent_bytes_total": self._sent,
-                "sent_bytes_per_worker": per_worker,
-                "wall_seconds": self.wall_seconds,
-            }
-        )
+        sizes = {"sent_bytes_total": self._sent, "sent_bytes_per_worker": sent / len(self.step_counts)}
+        self._add_row({**row, **sizes, "wall_seconds": self.wall_seconds})
 
 
 def join_streams(first: StepOps, second: StepOps) -> StepOps:

@@ -242,21 +242,11 @@ class RecordedEventRun(RecordedRun):
         self._transcript, self._launched = transcript, was_launched(folder)
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
-        columns: dict[str, list[Any]] = {
-            name: [] for name in (*TIME_COLUMNS, "sent_bytes_total", "sent_bytes_per_worker")
-        }
-
-        def add_row(sent: int, row: dict[str, Any]) -> None:
-            for name in TIME_COLUMNS:
-                columns[name].append(row.get(name))
-            columns["sent_bytes_total"].append(sent + ([0] + columns["sent_bytes_total"])[-1])
-            columns["sent_bytes_per_worker"].append(sent / conditions.workers)
-
         timeline, pricer = build_timeline(conditions), build_step_simulator(conditions)
         if not traced:
             timeline.report_computation_until = 0.0
-        ledger = Ledger(conditions.mesh.shape, pricer.plans)
-        accounting = StepAccounting(ledger, timeline, conditions.workers, add_row)
+        ledger, steps = Ledger(conditions.mesh.shape, pricer.plans), list[tuple[int, dict[str, Any]]]()
+        accounting = StepAccounting(ledger, timeline, conditions.workers, lambda sent, row: steps.append((sent, row)))
         replay = StepReplay(timeline, accounting, self._transcript)
         if self.summary.get("status") in ("stopped", "interrupted", "failed"):
             accounting.last_step = len(self.steps.step_numbers)
@@ -268,7 +258,9 @@ class RecordedEventRun(RecordedRun):
         self.check_step_count(accounting.step)
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
-        rows = [{"simulated_seconds": seconds} for seconds in columns["simulated_seconds"]]
+        columns = {name: [row[name] for _, row in steps] for name in TIME_COLUMNS}
+        columns["sent_bytes_total"] = list(accumulate(sent for sent, _ in steps))
+        columns["sent_bytes_per_worker"] = [sent / conditions.workers for sent, _ in steps]
         return ReplayResult(
             columns,
             LedgerTable(ledger),
@@ -277,7 +269,7 @@ class RecordedEventRun(RecordedRun):
             trace,
             conditions,
             [MeshTraffic(conditions, pricer.network, ledger.count_transfers())],
-            summarize_steps(rows, ledger) if self._launched else {},
+            summarize_steps([row for _, row in steps], ledger) if self._launched else {},
         )
 
     def simulate_seconds(self, conditions: Conditions) -> float:
