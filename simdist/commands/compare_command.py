@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -134,8 +135,9 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
 
 def _read(folder: Path) -> Run:
     """Read a run folder, or a subfolder with the run's re-simulation under another network."""
-    if (folder / "network.yaml").is_file() and (folder.parents[1] / "scenario.yaml").is_file():
-        return read_retimed_run(read_run(folder.parents[1]), folder)
+    full = Path(os.path.abspath(folder))  # a relative path may not name the run above it
+    if (full / "network.yaml").is_file() and (full.parent.parent / "scenario.yaml").is_file():
+        return read_retimed_run(read_run(full.parent.parent), full)
     if not (folder / "scenario.yaml").is_file():
         below = sorted(path.parent.name for path in folder.glob("[!.]*/scenario.yaml"))
         instead = (

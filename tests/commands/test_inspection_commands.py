@@ -113,6 +113,15 @@ def test_a_run_is_like_itself_and_its_retiming_differs_in_time_alone(call: Call,
     assert changed == {"simulated_seconds", "exposed_comm_seconds_per_step"}
 
 
+def test_compare_reads_retimings_from_within_their_folder(
+    call: Call, runs: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert call("retime", "one", "--over=network.bandwidth=1Mbit/s,2Mbit/s")[0] == 0
+    monkeypatch.chdir("one/retimed")
+    found = json.loads(call("compare", "bandwidth=1Mbit-s", "bandwidth=2Mbit-s", "--json")[1])
+    assert found["settings"] == {"network.bandwidth": ["1Mbit/s", "2Mbit/s"]}
+
+
 def test_compare_refuses_what_is_no_run(call: Call, runs: tuple[str, str], tmp_path: Path) -> None:
     status, _, message = call("compare", "one", str(tmp_path))
     assert status == 2
