@@ -102,6 +102,9 @@ def execute_run(
         session.hooks = hooks
         for note in job.notes:
             session.log(note)
+        if ray_address is not None and scenario.engine.name != "ray":
+            session.log(f"ray_address: has no effect with engine {scenario.engine.name!r}; set engine.name to 'ray'")
+            ray_address = None
         with (
             _build_tracker_logger(session) as session.tracker_logger,
             save_on_failure(session, give_back),

@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+import simdist
 from simdist.commands.cli import app
 from simdist.files.yaml_io import dump_yaml
 from tests.runs.resumed_runs import HEARING
@@ -101,6 +102,12 @@ def test_unreachable_ray_address_is_rejected(call: Call, scenario: Path) -> None
         address = f"127.0.0.1:{busy.getsockname()[1]}"
         answer = call("run", scenario, "--engine=ray", f"--ray-address={address}", "--quiet")
     expect(answer, 2, f"--ray-address: got '{address}'", "not respond", "ray start --head")
+
+
+def test_api_reports_a_ray_address_without_the_ray_engine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = simdist.run(simdist.Scenario.from_dict(SCENARIO), tmp_path / "run", progress=False, ray_address="local")
+    assert run.summary["engine"] == "inline"
+    assert "ray_address" in capsys.readouterr().err
 
 
 def test_scenario_file_exception_is_reported_with_its_line(call: Call, tmp_path: Path) -> None:
