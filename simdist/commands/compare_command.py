@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -100,8 +101,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
         texts: list[tuple[dict[str, str], dict[str, str]]] = [
             ({"key": key, "A": _format_setting(a), "B": _format_setting(b)}, {}) for key, (a, b) in settings.items()
         ]
-        for table in build_sweep_tables(texts, console.width):
-            console.print(table)
+        console.print(*build_sweep_tables(texts, console.width))
     else:
         print("\nThe settings are the same.")
     print("\nResults")
@@ -109,8 +109,7 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     rows = [_row(title, numbers[key], write) for key, title, write in METRIC_ROWS if key in measured]
     for (purpose, axis), pair in sent.items():
         rows.append(_row(f"  {purpose}{f' over {axis}' if axis else ''}", pair, format_size))
-    for table in build_sweep_tables(rows, console.width):
-        console.print(table)
+    console.print(*build_sweep_tables(rows, console.width))
     print()
     for title, (a, b) in hashes.items():
         if a is not None and b is not None:
@@ -136,8 +135,9 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
 
 def _read(folder: Path) -> Run:
     """Read a run folder, or a subfolder with the run's re-simulation under another network."""
-    if (folder / "network.yaml").is_file() and (folder.parents[1] / "scenario.yaml").is_file():
-        return read_retimed_run(read_run(folder.parents[1]), folder)
+    full = Path(os.path.abspath(folder))  # a relative path may not name the run above it
+    if (full / "network.yaml").is_file() and (full.parent.parent / "scenario.yaml").is_file():
+        return read_retimed_run(read_run(full.parent.parent), full)
     if not (folder / "scenario.yaml").is_file():
         below = sorted(path.parent.name for path in folder.glob("[!.]*/scenario.yaml"))
         instead = (

@@ -8,13 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.plan_header import describe_training, format_plan_header, list_setup_lines
-from simdist.commands.plan_notes import list_plan_notes
 from simdist.commands.plan_reduce_dtype import planner
-from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites
-from simdist.commands.plan_summary import CONVERGENCE_NOTE, describe_step, summarize_plan
+from simdist.commands.plan_summary import (
+    CONVERGENCE_NOTE,
+    describe_batch_split,
+    describe_step,
+    describe_unhelpful_sites,
+    summarize_plan,
+)
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
-from simdist.results.io.atomic import atomic_file, atomic_folder
+from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
@@ -23,6 +27,7 @@ from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_ste
 from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.runs.estimate.notes import list_plan_notes
 from simdist.runs.estimate.remedies import find_remedy
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.sites import SiteLayout
@@ -190,11 +195,11 @@ def _estimate_and_save(
     with claim_folder(out, "plan", several=True) as claim:
         for name, scenario in points.items():
             _check_folder(out / name, scenario)
-        with claim.initializing(), atomic_file(out / "sweep.yaml") as draft:
+        with claim.initializing():
             write_index()
             # sweep.yaml only identifies this folder; the estimates are in the subfolders.
             first = next(iter(points.values()))
-            draft.write_text(Sweep(name=f"{first.name}-plan", base=first).to_yaml(), encoding="utf-8")
+            write_text_atomically(out / "sweep.yaml", Sweep(name=f"{first.name}-plan", base=first).to_yaml())
         for name in points:
             plans[name] = plan(name)
             try:

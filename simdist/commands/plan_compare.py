@@ -10,30 +10,31 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from simdist.commands.plan_header import list_setup_lines
-from simdist.commands.plan_notes import list_plan_notes
-from simdist.commands.plan_sites import describe_batch_split, describe_unhelpful_sites, name_sites
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     LIMIT_LABELS,
+    describe_batch_split,
     describe_bottleneck,
     describe_memory,
     describe_shortfall,
     describe_time,
+    describe_unhelpful_sites,
     format_options,
+    name_sites,
     round_size,
 )
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.network.bottleneck_links import list_main_rates
-from simdist.results.io.atomic import atomic_file
+from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
-from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.estimate.candidates import BASELINE, LABELS
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.memory_fit import rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
+from simdist.runs.estimate.notes import list_baseline_notes
 from simdist.runs.estimate.ranking import (
     DEFAULT_UTILIZATION,
     ONE_SITE,
@@ -128,8 +129,7 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
         methods[OWN_METHOD] |= {key: getattr(scenario, key) for key in BASELINE}
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
     write_json(folder / "plan.json", result)
-    with atomic_file(folder / "sweep.yaml") as draft:
-        draft.write_text(sweep.to_yaml(), encoding="utf-8")
+    write_text_atomically(folder / "sweep.yaml", sweep.to_yaml())
     window = "default TCP window" if network.window is None else f"TCP window {format_size(network.window)}"
     rate, latency = find_slow_link(scenario)
     # The curves are keyed by the download rate, but the figure shows the slower direction.
@@ -153,8 +153,7 @@ def _write_study(ranking: Ranking, path: Path) -> None:
     text = format_scaled_study(ranking)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_file(path) as draft:
-            draft.write_text(text, encoding="utf-8")
+        write_text_atomically(path, text)
     except OSError as error:
         raise InputError(f"--study: got {str(path)!r} ({error.strerror}); expected a writable path") from None
 
@@ -315,9 +314,7 @@ def _list_published_losses(ranking: Ranking) -> list[str]:
 
 def _list_notes(ranking: Ranking) -> list[str]:
     baseline, scenario = ranking.baseline, ranking.scenario
-    (own,) = list_plan_notes([baseline])
-    if unused := set(filter(None, map(parse_unused_key, own))):  # another method may use these settings
-        own = list_plan_notes([baseline, *(method.plan for method in ranking.methods)], only=unused)[0]
+    own = list_baseline_notes(baseline, [method.plan for method in ranking.methods])
     if baseline.scenario.mesh != scenario.mesh:  # its notes concern the layout of that row alone
         own = [f"for AdamW, {note}" if note in baseline.notes else note for note in own]
     notes = [

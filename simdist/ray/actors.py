@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import sys
+import functools
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from simdist.engines.engine import peak_rss_bytes
@@ -19,6 +19,7 @@ from simdist.engines.ipc.rendezvous import (
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
+from simdist.machine.terminal import print_notice
 from simdist.ray.cluster import connect, disconnect, first_line, normalize_address
 from simdist.ray.failures import (
     describe_loss,
@@ -57,6 +58,19 @@ class WorkerFailure:
         raise self.kind(self.message)
 
 
+def return_failures(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Make an actor's method return user-facing errors as :class:`WorkerFailure`, which the driver raises again."""
+
+    @functools.wraps(method)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except Exception as error:  # User code can raise anything; WorkerFailure re-raises the rest.
+            return WorkerFailure(error)
+
+    return wrapped
+
+
 class Actor:
     """Base class for actors, with methods that report on the actor's process and let other actors connect to it."""
 
@@ -74,7 +88,8 @@ class Actor:
 
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
-    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint | WorkerFailure:
+    @return_failures
+    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint:
         """Start listening for connections from other actors, and return the endpoint.
 
         Args:
@@ -83,11 +98,8 @@ class Actor:
         """
         import ray
 
-        try:
-            host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
-            self.listening, door = open_listener(host, ports)
-        except SimdistError as error:
-            return WorkerFailure(error)
+        host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
+        self.listening, door = open_listener(host, ports)
         return door
 
 
@@ -159,8 +171,7 @@ class ActorGroup:
 
     def describe_nodes(self) -> list[NodeInfo]:
         """Return each actor's node name, package versions, processor and torch build."""
-        nodes: list[NodeInfo] = self.call("described")
-        return nodes
+        return self.call("described")
 
     def open_listeners(self, ports: str | None) -> list[PeerEndpoint]:
         """Make each actor listen for the others on a port in ``ports``, and return the endpoints; none for one actor.
@@ -187,6 +198,10 @@ class ActorGroup:
         """Call a method on every actor and return the results."""
         return self.wait_for(self.submit(method, *args))
 
+    def call_one(self, index: int, method: str, *args: Any) -> Any:
+        """Call a method on one actor and return the result."""
+        return self.wait_for([self.submit_one(index, method, *args)], [index])[0]
+
     def wait_for(self, references: Sequence[Any], actors: Sequence[int] | None = None) -> list[Any]:
         """Wait for results and return them, raising on the first error because the other actors may then block.
 
@@ -207,11 +222,10 @@ class ActorGroup:
             done, pending = ray.wait(pending, num_returns=1, timeout=None if self._quiet else SILENCE_SECONDS)
             if not done:
                 self._quiet = True
-                print(
-                    f"simdist: no reply from Ray actor {owner[pending[0]]} for {SILENCE_SECONDS} s; unless a step "
+                print_notice(
+                    f"no reply from Ray actor {owner[pending[0]]} for {SILENCE_SECONDS} s; unless a step "
                     "takes this long, check that all nodes can reach Ray's worker ports on this machine and on each "
-                    "other",
-                    file=sys.stderr,
+                    "other"
                 )
                 continue
             actor = owner[done[0]]
