@@ -10,16 +10,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
+from pydantic import BeforeValidator, SerializeAsAny
 from torch import Tensor
 
 from simdist.aggregation.context import ReductionContext
 from simdist.errors import InputError
+from simdist.named_config import ComponentKind
 from simdist.program.state_layout import StateLayout
 from simdist.program.step_pattern import StepPattern
 from simdist.registry import Registry
-from simdist.settings import Settings
+from simdist.settings import Coerced, Settings
 
 Tensors: TypeAlias = Mapping[str, Tensor]
 ReductionContexts: TypeAlias = Mapping[str, ReductionContext]
@@ -116,3 +118,9 @@ class Aggregation(Settings, ABC):
 
 
 compressions: Registry[type[Aggregation]] = Registry("gradient compression")
+COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
+#: An optional setting that selects an :class:`Aggregation` by name, by a section or as an instance.
+CompressionSetting: TypeAlias = Annotated[
+    Coerced[SerializeAsAny[Aggregation] | None],
+    BeforeValidator(lambda value: None if value is None else COMPRESSION.instantiate(value)),
+]

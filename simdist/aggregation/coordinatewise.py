@@ -88,10 +88,6 @@ class TrimmedMean(BoundedFaultAggregator, CoordinatewiseAggregator):
 
     name: str = "trimmed_mean"
 
-    @staticmethod
-    def bears(members: int) -> int:
-        return (members - 1) // 2
-
     def middle(self, ordered: Tensor) -> Tensor:
         return compute_trimmed_mean(ordered, self.wrong(ordered.shape[-2]))
 
@@ -109,10 +105,6 @@ class MeanAroundMedian(BoundedFaultAggregator, CoordinatewiseAggregator):
     """
 
     name: str = "mean_around_median"
-
-    @staticmethod
-    def bears(members: int) -> int:
-        return (members - 1) // 2
 
     def middle(self, ordered: Tensor) -> Tensor:
         members = ordered.shape[-2]

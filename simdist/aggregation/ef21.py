@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
+from simdist.codecs import native
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
-from simdist.exchange import as_it_is, exact_mean
+from simdist.exchange import exact_mean
 from simdist.program.state_layout import StateLayout
 from simdist.program.step_pattern import StepPattern
 from simdist.settings import PositiveFraction
@@ -81,19 +82,11 @@ class EF21(Compression):
         mean_passes = 2.0 / link.axis.size if link.scatter else 2.0
         await link.passes(self.name, x, 5.0 + mean_passes + (2.0 if self.eta < 1 else 0.0), 3)
         if first and self.start == "dense":
-            own, mean = target, await self._dense_mean(target, link)
+            mean, own = await exact_mean(get_cached_codec(native(target.dtype)), target, link)
         else:
             change, sent = await exact_mean(get_cached_codec(self.codec), target - state.own, link)
             own, mean = state.own + link.clean(sent), state.mean + link.clean_mean(change)
         return link.shaped(mean), EF21State(own, mean, momentum, torch.ones_like(state.started))
-
-    async def _dense_mean(self, target: Tensor, link: ReductionContext) -> Tensor:
-        axis = as_it_is(link.axis, target.dtype)
-        if link.scatter:
-            local: Tensor = await axis.reduce_scatter(target, -2, mean=True, wire="packed")
-            return local.squeeze(-2)
-        mean: Tensor = await axis.mean(target, wire="packed")
-        return mean
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.eta < 1 else ()

@@ -8,9 +8,8 @@ from typing import Any, ClassVar, Literal, NamedTuple
 from torch import Tensor
 
 from simdist.aggregation.compression import PLAIN_SGD, Compression, ReductionContext, compressions
-from simdist.codecs import Codec
 from simdist.codecs.config import ErrorFeedbackCodec, get_cached_codec
-from simdist.exchange import average, cut, dealt, exact_mean, gathered, summed, two_shot
+from simdist.exchange import cut, exact_mean, summed, two_shot
 from simdist.program.state_layout import StateLayout
 from simdist.settings import Fraction
 
@@ -88,26 +87,14 @@ class ErrorFeedback(Compression):
         await link.passes(
             self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + owner_passes, 2 + 2 * bool(owner_passes)
         )
-        mean, own, sum_error = await self._exchange(codec, p, memory.sum_error, link)
-        return link.shaped(mean), ErrorFeedbackState(link.clean(p - own), sum_error, momentum)
-
-    async def _exchange(
-        self, codec: Codec, p: Tensor, sum_error: Tensor, link: ReductionContext
-    ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the mean, this worker's own decoded message, and the new residual of the slice that it averages."""
+        sum_error = memory.sum_error
         if codec.reduction == "sum":
             mean, own = await summed(codec, p, link)
-        elif link.scatter:
-            messages, own = await dealt(codec, p, link)
-            mean = average(messages)
-        elif codec.reduction == "gather":
-            messages, own = await gathered(codec, p, link)
-            mean = average(messages)
-        elif self.way_back == "exact":
+        elif link.scatter or codec.reduction == "gather" or self.way_back == "exact":
             mean, own = await exact_mean(codec, p, link)
         else:
             mean, own, sum_error = await two_shot(codec, p, sum_error, link)
-        return mean, own, sum_error
+        return link.shaped(mean), ErrorFeedbackState(link.clean(p - own), sum_error, momentum)
 
     def completed_by(self) -> tuple[Mapping[str, Any], ...]:
         return (PLAIN_SGD,) if self.momentum else ()

@@ -7,22 +7,19 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, field_validator
 
-from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
+from simdist.aggregation.aggregation import COMPRESSION, Aggregation, Tensors, compressions
 from simdist.aggregation.coordinatewise import CoordinatewiseAggregator, TrimmedMean
 from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.aggregation.robust import BoundedFaultAggregator
 from simdist.errors import InputError
-from simdist.named_config import ComponentKind
 from simdist.settings import Coerced
-
-_COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
 
 #: The aggregators that can combine gradients that have already been gathered.
 GatheredAggregator: TypeAlias = FullGradientAggregator | CoordinatewiseAggregator
 
 
 def _instantiate_rule(value: Any) -> Aggregation:
-    rule: Aggregation = _COMPRESSION.instantiate(value)
+    rule: Aggregation = COMPRESSION.instantiate(value)
     if not isinstance(rule, GatheredAggregator):
         known = [name for name, cls in compressions.items() if issubclass(cls, GatheredAggregator)]
         raise ValueError(f"got {rule.name!r}; expected a robust aggregator: {', '.join(known)}")
@@ -65,10 +62,6 @@ class NearestNeighborMixing(BoundedFaultAggregator, FullGradientAggregator):
     def keeps_last(self) -> bool:
         assert isinstance(self.rule, GatheredAggregator)
         return self.rule.keeps_last
-
-    @staticmethod
-    def bears(members: int) -> int:
-        return (members - 1) // 2
 
     def wrong(self, members: int) -> int:
         if self.faulty is None and isinstance(self.rule, BoundedFaultAggregator):

@@ -99,9 +99,9 @@ class BoundedFaultAggregator(RobustAggregator):
     faulty: NonNegativeInt | None = None
 
     @staticmethod
-    @abstractmethod
     def bears(members: int) -> int:
-        """Return the largest number of faulty ranks that the method tolerates in a group of this size."""
+        """Return the most faulty ranks that the method tolerates in a group of this size; by default, any minority."""
+        return (members - 1) // 2
 
     def wrong(self, members: int) -> int:
         """Return how many of ``members`` ranks are assumed faulty: ``faulty``, or else the most that are tolerated."""

@@ -50,11 +50,7 @@ class Natural(Codec):
         least = torch.exp2((exponents - highest + _TOP - 1).clamp(max=0).to(x.dtype))
         low = torch.where(magnitudes == 0, 0, below.clamp(min=0))
         fraction = torch.where(low > 0, 2 * mantissas - 1, mantissas * least)
-        draw = (
-            noise(magnitudes.shape).to(magnitudes)
-            if self.rounding == "stochastic"
-            else torch.full_like(magnitudes, 0.5)
-        )
+        draw = noise(magnitudes.shape).to(magnitudes) if self.rounding == "stochastic" else 0.5
         codes = low + (draw < fraction)
         exponent = torch.where(finite, highest, _DIVERGED).to(torch.int16)
         return torch.where(x < 0, codes + _TOP + 1, codes).to(torch.uint8), exponent

@@ -54,11 +54,8 @@ def peak_cost(sent: Messages, bucket: int | None) -> CodingCost:
     The cost is zero if a bucket fits in one thread block of the encoding kernel. Otherwise it is one extra read of all
     elements.
     """
-    return (
-        CodingCost()
-        if min(bucket or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS
-        else CodingCost(sent.numbers, sent.plain_bytes, 1)
-    )
+    fits_on_chip = min(bucket or sent.length, sent.length) <= THREAD_BLOCK_ELEMENTS
+    return CodingCost() if fits_on_chip else CodingCost(sent.numbers, sent.plain_bytes, 1)
 
 
 def divide_by_scale(rows: Tensor, scale: Tensor) -> Tensor:

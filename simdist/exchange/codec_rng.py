@@ -23,10 +23,8 @@ def sender_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
     Args:
         what: suffix that distinguishes several messages for the same tensor and step.
     """
-    if codec.random == "no":
-        return silent
-    if codec.random == "shared":
-        return _shared(channel, what)
+    if codec.random in ("no", "shared"):
+        return common_noise(codec, channel, what)
     streams, lead = _streams(channel, what), 0 if channel.worker.index is not None else _LEAD
 
     def draw(shape: Sequence[int]) -> Tensor:
@@ -42,10 +40,8 @@ def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = 
         slices: number of slices that each sender encoded together, of which this rank received one; 0 for unsliced
             messages.
     """
-    if codec.random == "no":
-        return silent
-    if codec.random == "shared":
-        return _shared(channel, what)
+    if codec.random in ("no", "shared"):
+        return common_noise(codec, channel, what)
     streams, worker_index = _streams(channel, what), channel.worker.index
     mesh = MeshShape(channel.worker.mesh.replicas.size, channel.worker.mesh.shards.size)
 
@@ -71,28 +67,13 @@ def common_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
     """Return the noise source for a message ``[..., length]`` that all ranks must encode identically."""
     if codec.random == "no":
         return silent
-    if codec.random == "shared":
-        return _shared(channel, what)
-    generator = stream(channel.worker.seed, _purpose(channel, what), None, channel.step)
+    generator = stream(channel.worker.seed, channel.key + what, None, channel.step)
+    if codec.random == "shared":  # all slices get the same values too
+        return lambda shape: torch.rand(shape[-1], generator=generator).expand(tuple(shape))
     lead = 0 if channel.worker.index is not None else _LEAD
     return lambda shape: torch.rand(tuple(shape[lead:]), generator=generator).expand(tuple(shape))
 
 
-def _purpose(channel: Channel, what: str) -> str:
-    return f"{channel.key}{what}"
-
-
 def _streams(channel: Channel, what: str) -> Callable[[int], torch.Generator]:
     """Return a function that maps a worker index to its RNG stream, creating each stream only once."""
-    seed, purpose = channel.worker.seed, _purpose(channel, what)
-    return lru_cache(maxsize=None)(lambda worker: stream(seed, purpose, worker, channel.step))
-
-
-def _shared(channel: Channel, what: str) -> Noise:
-    """Return a noise source that gives the same values to all workers and all slices."""
-    generator = stream(channel.worker.seed, _purpose(channel, what), None, channel.step)
-
-    def draw(shape: Sequence[int]) -> Tensor:
-        return torch.rand(shape[-1], generator=generator).expand(tuple(shape))
-
-    return draw
+    return lru_cache(maxsize=None)(lambda worker: stream(channel.worker.seed, channel.key + what, worker, channel.step))

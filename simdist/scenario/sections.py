@@ -7,7 +7,8 @@ from typing import Annotated, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, field_validator
 
-from simdist.aggregation.aggregation import Aggregation, compressions
+from simdist.aggregation.aggregation import COMPRESSION as COMPRESSION
+from simdist.aggregation.aggregation import Aggregation, CompressionSetting
 from simdist.aggregation.attacks import Attack, attacks
 from simdist.codecs.config import CodecName as Codec
 from simdist.errors import InputError
@@ -17,7 +18,6 @@ from simdist.scenario.timing_config import MeshSettings
 from simdist.settings import Coerced, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.units import Seconds
 
-COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
 ATTACK = ComponentKind(attacks, Attack, "simdist.aggregation.attacks")
 
 
@@ -71,12 +71,6 @@ class PrecisionSettings(Settings):
     param_dtype: DtypeName | None = None
     reduce_dtype: DtypeName | None = None
     output_dtype: DtypeName | None = None
-
-
-CompressionSetting = Annotated[
-    Coerced[SerializeAsAny[Aggregation] | None],
-    BeforeValidator(lambda value: None if value is None else COMPRESSION.instantiate(value)),
-]
 
 
 AttackSetting: TypeAlias = Annotated[

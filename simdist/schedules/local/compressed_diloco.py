@@ -3,29 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Annotated, Any, TypeAlias
+from typing import Any
 
-from pydantic import BeforeValidator, SerializeAsAny, ValidationInfo, field_validator
+from pydantic import ValidationInfo, field_validator
 
-from simdist.aggregation.aggregation import Aggregation, compressions
-from simdist.named_config import ComponentKind
+from simdist.aggregation.aggregation import CompressionSetting
 from simdist.parallelism.job import Job
 from simdist.schedules.local.diloco import DiLoCo
 from simdist.schedules.schedule import Conflicts
-from simdist.settings import Coerced
-
-_COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
-
-OuterCompression: TypeAlias = Annotated[
-    Coerced[SerializeAsAny[Aggregation] | None],
-    BeforeValidator(lambda value: None if value is None else _COMPRESSION.instantiate(value)),
-]
 
 
 class CompressedDiLoCo(DiLoCo):
     """Base class for DiLoCo with a default ``compression``, which takes the place of ``compression.replicas``."""
 
-    compression: OuterCompression
+    compression: CompressionSetting
 
     @field_validator("compression", mode="before")
     @classmethod

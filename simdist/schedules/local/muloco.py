@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from pydantic import Field
 
+from simdist.aggregation.aggregation import CompressionSetting
 from simdist.aggregation.error_feedback import ErrorFeedback
 from simdist.optimizers import SGD, Muon
 from simdist.optimizers.config import OptimizerSetting
 from simdist.parallelism.job import Job
-from simdist.schedules.local.compressed_diloco import CompressedDiLoCo, OuterCompression
+from simdist.schedules.local.compressed_diloco import CompressedDiLoCo
 from simdist.schedules.schedule import schedules
 from simdist.settings import PositiveInt
 
@@ -38,7 +39,7 @@ class MuLoCo(CompressedDiLoCo):
     name: str = "muloco"
     every: PositiveInt = 30
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(lr=0.8, momentum=0.9, nesterov=True))
-    compression: OuterCompression = Field(default_factory=lambda: ErrorFeedback(codec="minmax(bits=2)", decay=0.9))
+    compression: CompressionSetting = Field(default_factory=lambda: ErrorFeedback(codec="minmax(bits=2)", decay=0.9))
 
     def review(self, job: Job) -> list[str]:
         note = f"optimizer.name: the published {self.name} uses muon; with {job.rule.name} it is a different method"

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pydantic import Field
 
 from simdist.aggregation import sparseloco
+from simdist.aggregation.aggregation import CompressionSetting
 from simdist.optimizers import SGD
 from simdist.optimizers.config import OptimizerSetting
-from simdist.schedules.local.compressed_diloco import CompressedDiLoCo, OuterCompression
+from simdist.schedules.local.compressed_diloco import CompressedDiLoCo
 from simdist.schedules.schedule import schedules
 from simdist.settings import PositiveInt
 
@@ -36,4 +37,4 @@ class SparseLoCo(CompressedDiLoCo):
     name: str = "sparseloco"
     every: PositiveInt = 15
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(lr=1.0))
-    compression: OuterCompression = Field(default_factory=sparseloco.SparseLoCo)
+    compression: CompressionSetting = Field(default_factory=sparseloco.SparseLoCo)
