@@ -17,7 +17,7 @@ from simdist.program.program import Report
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.decentralized.dadao_events import EventProcess, derive_constants
 from simdist.schedules.decentralized.graphs import GraphSequence, GraphSettings
-from simdist.schedules.local.base import LocalProgram, PeerSchedule
+from simdist.schedules.local.base import LocalProgram, PeerSchedule, find_peers
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveFloat
 
@@ -135,8 +135,7 @@ class DADAOProgram(LocalProgram):
 
     async def train(self, worker: Worker, state: DADAOState, step: int) -> tuple[DADAOState, Report]:
         """Execute the replica's events of one step, and advance its vectors to the end of the step."""
-        assert worker.index is not None
-        replica, peers = self.job.mesh.place("replicas", worker.index), self.job.mesh.group("replicas", worker.index)
+        replica, peers = find_peers(self.job, worker)
         trained, gradients, now, reports = state.trained, state.gradients, 0.0, []
         v = torch.cat([_flatten(trained)[None], state.auxiliary])
         for event in self._events(step).get(replica, ()):

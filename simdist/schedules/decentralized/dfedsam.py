@@ -49,9 +49,7 @@ class DFedSAM(MixingSchedule):
 class DFedSAMProgram(MixingProgram):
     """The DFedSAM worker program, whose job's gradient rule makes each local step a SAM step."""
 
-    def __init__(self, job: Job, settings: DFedSAM) -> None:
-        super().__init__(job, settings)
-        self.settings = settings
+    settings: DFedSAM
 
     async def synchronize(self, worker: Worker, state: WorkerState, step: int) -> WorkerState:
         if step % self.every == 0:

@@ -21,7 +21,7 @@ from simdist.schedules.base_program import ReplicaProgram
 from simdist.schedules.decentralized.graphs import Graph as Graph
 from simdist.schedules.decentralized.graphs import GraphSequence, GraphSettings
 from simdist.schedules.decentralized.graphs import graph_neighbors as graph_neighbors
-from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.local.base import PeerSchedule, find_peers
 from simdist.schedules.schedule import Conflicts, Periodic, schedules
 from simdist.settings import PositiveInt
 
@@ -77,7 +77,7 @@ class MixingProgram(ReplicaProgram):
 
     def __init__(self, job: Job, settings: MixingSchedule) -> None:
         super().__init__(job, settings.averages("shards", job))
-        self.every = settings.every
+        self.settings, self.every = settings, settings.every
         self.graphs = settings.build_graphs(job.mesh.replicas, job.seed)
 
     async def gossip(self, worker: Worker, state: WorkerState, index: int) -> WorkerState:
@@ -88,14 +88,16 @@ class MixingProgram(ReplicaProgram):
         """Send the parameter shards over the graph ``index`` without blocking, and return the flat tensor sent."""
         x = await self._flatten(worker, state.params)
         sender = worker.labelled("gossip", "params", "params")
-        for neighbor in self.graphs.get_mixing(index).targets[self.replica_index(worker)]:
-            await sender.send(self.peer_index(worker, neighbor), x, tag="gossip", wait=False)
+        me, peers = find_peers(self.job, worker)
+        for neighbor in self.graphs.get_mixing(index).targets[me]:
+            await sender.send(peers[neighbor], x, tag="gossip", wait=False)
         return x
 
     async def mix_with_neighbors(self, worker: Worker, state: WorkerState, sent: Tensor, index: int) -> WorkerState:
         """Receive each neighbor's shards and add ``weight * (received - sent)`` to the current parameters."""
-        weights = self.graphs.get_mixing(index).sources[self.replica_index(worker)]
-        received = [(await worker.receive(self.peer_index(worker, j), tag="gossip")).tensor for j in weights]
+        me, peers = find_peers(self.job, worker)
+        weights = self.graphs.get_mixing(index).sources[me]
+        received = [(await worker.receive(peers[j], tag="gossip")).tensor for j in weights]
         return state._replace(params=await self._mix(worker, state.params, sent, received, list(weights.values())))
 
     @uniform
@@ -125,15 +127,6 @@ class MixingProgram(ReplicaProgram):
     def _drop_padding(self, params: list[Tensor]) -> list[Tensor]:
         """Return the stacks of parameter shards without the all-zero entries that pad them."""
         return [x[: len(a.stack.names)] for a, x in zip(self.replica.layout.assignments, params, strict=True)]
-
-    def replica_index(self, worker: Worker) -> int:
-        assert worker.index is not None, "gossip does not support stacked cohorts"
-        return self.job.mesh.place("replicas", worker.index)
-
-    def peer_index(self, worker: Worker, replica: int) -> int:
-        """Return the index of the worker in ``replica`` that holds the same shard as ``worker``."""
-        assert worker.index is not None
-        return self.job.mesh.group("replicas", worker.index)[replica]
 
 
 @schedules.register("gossip")
@@ -169,9 +162,7 @@ class Gossip(MixingSchedule):
 class GossipProgram(MixingProgram):
     """The D-PSGD worker program: local training steps with parameter exchanges between neighbors."""
 
-    def __init__(self, job: Job, settings: Gossip) -> None:
-        super().__init__(job, settings)
-        self.settings = settings
+    settings: Gossip
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
         communicates, adapts_first = step % self.every == 0, self.settings.order == "adapt_combine"

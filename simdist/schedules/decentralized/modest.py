@@ -24,7 +24,7 @@ from simdist.schedules.decentralized.modest_sampling import Handover, Probe, Sam
 from simdist.schedules.event_stamps import EventStamps
 from simdist.schedules.federated.base import review_restarts
 from simdist.schedules.federated.messages import TensorChannel
-from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.local.base import PeerSchedule, find_peers
 from simdist.schedules.schedule import Conflicts, schedules
 
 #: Bytes of a ping, a reply or a notice of membership: three 32-bit integers.
@@ -223,8 +223,7 @@ class MoDeSTProgram(ReplicaProgram):
         self, worker: Worker, senders: Sequence[int], receivers: Sequence[int]
     ) -> tuple[dict[int, int], dict[int, int]]:
         """Return the other workers that this one sends to and receives from, each by its replica."""
-        assert worker.index is not None
-        me, peers = worker.mesh.replicas.index, self.job.mesh.group("replicas", worker.index)
+        me, peers = find_peers(self.job, worker)
         targets = {i: peers[i] for i in receivers if i != me} if me in senders else {}
         return targets, {i: peers[i] for i in senders if i != me} if me in receivers else {}
 

@@ -81,9 +81,10 @@ class NoLoCo(OuterLoopSchedule):
 class NoLoCoProgram(OuterLoopProgram):
     """The NoLoCo worker program, in which the anchor is the replica's own slow weights."""
 
+    settings: NoLoCo
+
     def __init__(self, job: Job, settings: NoLoCo) -> None:
         super().__init__(job, settings)
-        self.settings = settings
         self._groups = lru_cache(maxsize=16)(self._map_groups)
         sizes = set(map(len, settings.draw_groups(job.mesh.replicas, job.seed, 0)))
         check_group_sizes(self.outer, sizes, "schedule.group_size")

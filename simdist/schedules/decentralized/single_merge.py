@@ -75,11 +75,8 @@ class SingleMerge(MixingSchedule):
 class SingleMergeProgram(MixingProgram):
     """The worker program: local steps, after which the replicas gossip or merge if that is due."""
 
+    settings: SingleMerge
     ends_with_drift: ClassVar[bool] = False
-
-    def __init__(self, job: Job, settings: SingleMerge) -> None:
-        super().__init__(job, settings)
-        self.settings = settings
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
         before, merges = state, self.settings.merges(step, self.job.steps)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar
 
 from simdist.parallelism import Values
@@ -39,6 +39,12 @@ class PeerSchedule(Schedule):
 
     def averages(self, axis: str, job: Job) -> Job:
         return job.restrict_to_replica()
+
+
+def find_peers(job: Job, worker: Worker) -> tuple[int, Sequence[int]]:
+    """Return the index of the worker's replica, and for each replica the worker that holds the same shard."""
+    assert worker.index is not None, "stacked workers send no point-to-point messages"
+    return job.mesh.place("replicas", worker.index), job.mesh.group("replicas", worker.index)
 
 
 class LocalProgram(ReplicaProgram):

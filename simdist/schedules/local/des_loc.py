@@ -74,19 +74,13 @@ class DesLoc(MomentSchedule):
 class DesLocProgram(OuterLoopProgram):
     """The DES-LOC worker program: local training steps, each followed by the averages that are due."""
 
+    settings: DesLoc
     averages_optimizer_state = True
-
-    def __init__(self, job: Job, settings: DesLoc) -> None:
-        super().__init__(job, settings)
-        self.periods, self.bounded = settings.periods, settings.bound_momentum
 
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
         state = await super().synchronize(worker, state, step)
+        periods, bounded = self.settings.periods, self.settings.bound_momentum
         trained = await average_optimizer_moments(
-            worker,
-            self.replica,
-            state.trained,
-            lambda order: is_due(self.periods[order - 1], step),
-            bounded=self.bounded,
+            worker, self.replica, state.trained, lambda order: is_due(periods[order - 1], step), bounded=bounded
         )
         return state._replace(trained=trained)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, ClassVar, NamedTuple, Protocol, cast, runtime_checkable
 
 from torch import Tensor
@@ -15,7 +16,7 @@ from simdist.program import MeshShape, Worker
 from simdist.program.program import Program, Report
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.event_stamps import EventStamps
-from simdist.schedules.local.base import LocalProgram, LocalSchedule
+from simdist.schedules.local.base import LocalProgram, LocalSchedule, find_peers
 from simdist.schedules.local.elastic_state import (
     check_group_sizes,
     get_counters,
@@ -112,17 +113,9 @@ class ElasticProgram(Program):
     def __init__(self, program: LocalProgram, membership: Membership) -> None:
         assert isinstance(program, RoundBased)
         self.program, self.outer, self.timeout = program, program.outer, membership.timeout
-        self.mesh = mesh = program.job.mesh
-        steps = program.job.steps
-        self.attendance = membership.list_attendance(mesh.replicas, steps, program.job.seed, program.ends_round)
-        self.stamps = EventStamps(
-            steps,
-            lambda n: (
-                self.attendance
-                if n == steps
-                else membership.list_attendance(mesh.replicas, n, program.job.seed, program.ends_round)
-            ),
-        )
+        job, mesh = program.job, program.job.mesh
+        list_roles = cache(lambda steps: membership.list_attendance(mesh.replicas, steps, job.seed, program.ends_round))
+        self.attendance, self.stamps = list_roles(job.steps), EventStamps(job.steps, list_roles)
         sizes = {len(now.present) for step, now in enumerate(self.attendance, 1) if program.ends_round(step)}
         check_group_sizes(self.outer, sizes, "schedule.membership")
         for a in self.outer.layout.assignments:
@@ -139,9 +132,8 @@ class ElasticProgram(Program):
     async def step(self, worker: Worker, state: ElasticState, step: int) -> tuple[ElasticState, Report]:
         self.stamps.read(state.checksum)
         state = state._replace(checksum=self.stamps.make(step))
-        now, replica, inner = self.attendance[step - 1], worker.mesh.replicas.index, state.inner
-        assert worker.index is not None
-        peers, tag = self.mesh.group("replicas", worker.index), f"rejoin/{step}"
+        now, inner, tag = self.attendance[step - 1], state.inner, f"rejoin/{step}"
+        replica, peers = find_peers(self.program.job, worker)
         # Joining replicas download from different sources where possible.
         sources = {joiner: now.present[i % len(now.present)] for i, joiner in enumerate(now.joining)}
         if replica not in now.present:

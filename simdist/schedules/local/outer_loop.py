@@ -68,7 +68,7 @@ class OuterLoopProgram(LocalProgram):
 
     def __init__(self, job: Job, settings: OuterLoopSchedule) -> None:
         super().__init__(job, settings)
-        self.every = settings.every
+        self.settings, self.every = settings, settings.every
         self.outer = Outer(settings.averages("replicas", job), self.replica)
 
     async def start(self, worker: Worker) -> OuterLoopState:

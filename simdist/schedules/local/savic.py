@@ -71,9 +71,7 @@ class SAVIC(FilterSchedule):
 class SAVICProgram(FilterProgram):
     """The SAVIC worker program: preconditioned local steps with a periodic average of the parameters."""
 
-    def __init__(self, job: Job, settings: SAVIC) -> None:
-        super().__init__(job, settings)
-        self.settings = settings
+    settings: SAVIC
 
     def list_moments(self, a: Assignment) -> list[str]:
         return ["square", "momentum"] if (get_adam_settings(a) or _WITHOUT_ADAM).betas[0] else ["square"]

@@ -50,9 +50,7 @@ class SlowMo(OuterLoopSchedule):
 class SlowMoProgram(OuterLoopProgram):
     """The SlowMo worker program."""
 
-    def __init__(self, job: Job, settings: SlowMo) -> None:
-        super().__init__(job, settings)
-        self.resets = settings.inner_state == "reset"
+    settings: SlowMo
 
     async def synchronize(self, worker: Worker, state: OuterLoopState, step: int) -> OuterLoopState:
         if not self.ends_round(step):
@@ -61,7 +59,7 @@ class SlowMoProgram(OuterLoopProgram):
         # The peak rate cancels, so only the schedule's factor matters; all parameter groups share it.
         factor = self.job.lr(self.job.rule, step) / self.job.rule.lr
         state = await self.outer.apply(worker, state, {name: x / factor for name, x in change.items()}, factor)
-        if not self.resets:
+        if self.settings.inner_state == "keep":
             return state
         rules = self.replica.init_optimizers(worker.within("shards"), state.trained.params)
         return state._replace(trained=state.trained._replace(rules=rules))

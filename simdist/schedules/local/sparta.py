@@ -74,9 +74,10 @@ class SPARTA(OuterLoopSchedule):
 class SPARTAProgram(OuterLoopProgram):
     """The SPARTA worker program. Without an outer step, the anchor holds each parameter's last average."""
 
+    settings: SPARTA
+
     def __init__(self, job: Job, settings: SPARTA) -> None:
         super().__init__(job, settings)
-        self.settings = settings
         rotates = settings.selector == "rotation"
         self.subsets = SparseSubsets(self.replica.layout.moving, settings.fraction, rotates, job.seed)
 
@@ -87,10 +88,8 @@ class SPARTAProgram(OuterLoopProgram):
         if self.ends_round(step) or step % self.every or worker.mesh.replicas.size == 1 or not self.subsets.size:
             return await super().synchronize(worker, state, step)
         subsets = self.subsets
-        local, anchor = (
-            subsets.flatten(self.get_shards(state)),
-            subsets.flatten(self.outer.layout.unstack(state.anchor)),
-        )
+        local = subsets.flatten(self.get_shards(state))
+        anchor = subsets.flatten(self.outer.layout.unstack(state.anchor))
         positions = subsets.select(step // self.every - 1, local.device)
         common = anchor.index_select(-1, positions)
         sender = worker.labelled("outer_sync", "sparse parameters", "grads")

@@ -17,7 +17,7 @@ from simdist.program.state_serialization import DynamicState
 from simdist.program.step_pattern import StepPattern
 from simdist.schedules.local.base import LocalProgram, PeerSchedule
 from simdist.schedules.local.sparse_subsets import SparseSubsets
-from simdist.schedules.pipeline.asynchronous import AsyncSchedule, AsyncTrainer
+from simdist.schedules.pipeline.asynchronous import AsyncPipelineProgram, AsyncSchedule
 from simdist.schedules.schedule import schedules
 from simdist.settings import Fraction, NonNegativeInt, PositiveFloat, PositiveInt
 
@@ -111,7 +111,7 @@ class AsyncMeshProgram(LocalProgram):
 
     def __init__(self, job: Job, settings: AsyncMesh) -> None:
         super().__init__(job, settings)
-        self._settings, self._trainer = settings, AsyncTrainer(self.replica, settings.stash)
+        self._settings, self._trainer = settings, AsyncPipelineProgram(self.replica.job, settings.stash)
         self._subsets = SparseSubsets(self.replica.layout.moving, settings.fraction, True, job.seed)
 
     async def start(self, worker: Worker) -> AsyncMeshState:

@@ -11,7 +11,7 @@ from simdist.optimizers.base import Decay
 from simdist.optimizers.nadam import NAdam
 from simdist.parallelism.job import Job
 from simdist.parallelism.pipeline.passes import PipelineStep
-from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
+from simdist.parallelism.replica import TRAINING_FEATURES, WorkerState
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Report
 from simdist.program.state_serialization import DynamicState
@@ -94,26 +94,29 @@ class AsyncState(NamedTuple):
     pipeline: DynamicState
 
 
-class AsyncTrainer:
-    """The training step of a stage whose micro-batches stay in flight from one step to the next."""
+class AsyncPipelineProgram(ReplicaProgram):
+    """The program of a stage whose micro-batches stay in flight from one step to the next.
 
-    def __init__(self, replica: Replica, stash: bool) -> None:
-        self._replica, self._stash = replica, stash
+    Validation uses each stage's weights after its update number ``step``.
+    """
+
+    def __init__(self, job: Job, stash: bool) -> None:
+        super().__init__(job)
+        self._stash = stash
         #: Autograd graphs by worker. They are only a cache: a resumed worker recomputes them from its state.
         self._graphs: dict[int | None, dict[int, StagePass]] = defaultdict(dict)
 
     async def start(self, worker: Worker) -> AsyncState:
         """Return the worker's initial state."""
-        return AsyncState(await self._replica.start(worker), DynamicState(waiting=[], borrowed={}))
+        return AsyncState(await self.replica.start(worker), DynamicState(waiting=[], borrowed={}))
 
     async def train(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
         """Run ``step``. ``state`` has the fields of :class:`AsyncState`."""
-        job = self._replica.job
+        job = self.job
         if job.stage is None:
-            trained, report = await self._replica.train(worker, state.trained, step)
-            return state._replace(trained=trained), report
+            return await super().train(worker, state, step)
         options = PipelineStep(flushes=False, stashes=self._stash, graphs=self._graphs[worker.index], **state.pipeline)
-        trained, report = await self._replica.train(worker, state.trained, step, pipeline=options)
+        trained, report = await self.replica.train(worker, state.trained, step, pipeline=options)
         if job.measures(step) and worker.index == 0:
             worker.observe(matrix=f"stage.{job.stage.index}", weight_delay=options.delay)
         pipeline = DynamicState(waiting=options.waiting, borrowed=options.borrowed)
@@ -121,10 +124,10 @@ class AsyncTrainer:
 
     def held(self, worker: Worker, state: Any) -> dict[str, float]:
         """Return the bytes kept between steps while the pipeline is full, by category."""
-        job, sizes = self._replica.job, self._replica.held(worker, state.trained)
+        job, sizes = self.job, self.replica.held(worker, state.trained)
         if job.stage is not None and self._stash:
             versions = math.ceil((job.stage.in_flight - 1) / job.accumulate)
-            numel = sum(math.prod(piece.shape) for piece in self._replica.layout.moving)
+            numel = sum(math.prod(piece.shape) for piece in self.replica.layout.moving)
             itemsize = max((job.precision.computing(x).element_size() for x in state.trained.params), default=0)
             sizes["stashed_weights"] = float(versions * numel * itemsize)
         return sizes
@@ -154,20 +157,3 @@ class AsyncPipeline(AsyncSchedule):
 
     def program(self, job: Job) -> AsyncPipelineProgram:
         return AsyncPipelineProgram(self.adjust_to_delay(job), self.stash)
-
-
-class AsyncPipelineProgram(ReplicaProgram):
-    """The program of one stage. Validation uses each stage's weights after its update number ``step``."""
-
-    def __init__(self, job: Job, stash: bool) -> None:
-        super().__init__(job)
-        self._trainer = AsyncTrainer(self.replica, stash)
-
-    async def start(self, worker: Worker) -> AsyncState:
-        return await self._trainer.start(worker)
-
-    async def train(self, worker: Worker, state: AsyncState, step: int) -> tuple[AsyncState, Report]:
-        return await self._trainer.train(worker, state, step)
-
-    def held(self, worker: Worker, state: AsyncState) -> dict[str, float]:
-        return self._trainer.held(worker, state)
