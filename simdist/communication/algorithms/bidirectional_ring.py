@@ -7,7 +7,14 @@ from typing import ClassVar
 import numpy as np
 
 from simdist.communication.algorithms.base import Plan, check_op, collectives
-from simdist.communication.algorithms.patterns import order_from_root, ring_all_gather, ring_reduce_scatter
+from simdist.communication.algorithms.patterns import (
+    chain_broadcast,
+    merge_moves,
+    order_from_root,
+    pairwise_exchange,
+    ring_all_gather,
+    ring_reduce_scatter,
+)
 from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, chunk_offsets
 
 
@@ -85,38 +92,17 @@ def _merge_rings(one: Phase, other: Phase) -> Phase:
     return Phase(one.steps, moves, one.alike and other.alike)
 
 
-def _merge_moves(one: Moves, other: Moves) -> Moves:
-    source, target, start, stop = (np.concatenate(pair) for pair in zip(one[:4], other[:4], strict=True))
-    order = np.lexsort((target, source))
-    return Moves(source[order], target[order], start[order], stop[order], one.adds)
-
-
 def _both_ways_exchange(payload_bytes: int, cut: IntArray) -> Phase:
-    n = len(cut) - 1
-    member = np.arange(n)
-    buffer = member * payload_bytes
-
-    def one_way(hop: int) -> Moves:
-        target = (member + hop) % n
-        return Moves(member, target, buffer + cut[target], buffer + cut[target + 1])
+    n, one_way = len(cut) - 1, pairwise_exchange(payload_bytes, cut).moves
 
     def moves(step: int) -> Moves:
-        up = one_way(step + 1)
         # With an even group size, both directions reach the same opposite rank.
-        return up if 2 * (step + 1) == n else _merge_moves(up, one_way(-step - 1))
+        return one_way(step) if 2 * (step + 1) == n else merge_moves(one_way(step), one_way(n - 2 - step))
 
     return Phase(n // 2, moves)
 
 
 def _both_ways_chain(ranks: IntArray, cut: IntArray) -> Phase:
-    n, pieces = len(ranks), len(cut) - 1
-    up, down = n // 2, n - 1 - n // 2
-
-    def one_way(step: int, hop: int, reach: int) -> Moves:
-        position = np.arange(max(0, step - pieces + 1), min(reach, step + 1))
-        return Moves(ranks[hop * position], ranks[hop * (position + 1)], cut[step - position], cut[step - position + 1])
-
-    def moves(step: int) -> Moves:
-        return _merge_moves(one_way(step, 1, up), one_way(step, -1, down))
-
-    return Phase(pieces + up - 1, moves)
+    n = len(ranks)
+    up, down = chain_broadcast(ranks[: n // 2 + 1], cut), chain_broadcast(ranks[-np.arange(n - n // 2)], cut)
+    return Phase(up.steps, lambda step: merge_moves(up.moves(step), down.moves(step)))

@@ -229,21 +229,11 @@ class Gloo(Collectives):
         self, op: str, payload_bytes: int, group: GroupShape, root: int, seconds: Callable[[Plan], float]
     ) -> Plan:
         check_op(op)
-        if group.members == 1 or not (op == "all_to_all" or (op == "all_gather" and group.members == 2)):
-            return _DEFAULT_ALGORITHMS[op]
-        late = seconds(_LatencyProbe()) < self.apart
         if op == "all_to_all":
-            return GlooDirect(late=late)
-        return GlooPair() if late else GlooRing()
-
-
-_DEFAULT_ALGORITHMS: dict[str, Plan] = {
-    "all_reduce": GlooRing(),
-    "reduce_scatter": GlooRing(),
-    "all_gather": GlooRing(),
-    "all_to_all": GlooDirect(),
-    "broadcast": GlooTree(),
-}
+            return GlooDirect(late=group.members == 1 or seconds(_LatencyProbe()) < self.apart)
+        if op == "all_gather" and group.members == 2 and seconds(_LatencyProbe()) < self.apart:
+            return GlooPair()
+        return GlooTree() if op == "broadcast" else GlooRing()
 
 
 class _LatencyProbe(Plan):

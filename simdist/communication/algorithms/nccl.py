@@ -124,10 +124,8 @@ class NcclRing(MultiChannelRing):
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op == "all_to_all":
             return None
-        edges, group = (
-            self.edges(op, members, root),
-            _build_cost_model(members, self.servers, self.cards, self.gpu, self.cpu),
-        )
+        edges = self.edges(op, members, root)
+        group = _build_cost_model(members, self.servers, self.cards, self.gpu, self.cpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
             hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.servers), known=self.far)
@@ -173,7 +171,9 @@ class NcclPat(Bruck):
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op not in ("all_gather", "reduce_scatter"):
             return None
-        edges, group = _pat_edges(members, up=op == "reduce_scatter"), NcclCostModel(members, members, 1, self.gpu)
+        sign = 1 if op == "reduce_scatter" else -1
+        edges = _offset_edges(members, tuple(sign * 2**level for level in range(tree_depth(members))))
+        group = NcclCostModel(members, members, 1, self.gpu)
 
         def seconds(transfer_seconds: float, latency: Floats) -> float:
             return group.pat_seconds(
@@ -247,10 +247,3 @@ def _sample_offsets(members: int) -> tuple[int, ...]:
 def _offset_edges(members: int, shifts: tuple[int, ...]) -> Edges:
     source, shift = (grid.ravel() for grid in np.meshgrid(np.arange(members), np.array(shifts), indexing="ij"))
     return Edges(source, (source + shift) % members)
-
-
-@lru_cache(maxsize=64)
-def _pat_edges(members: int, *, up: bool) -> Edges:
-    reach = 1 << np.arange(tree_depth(members))
-    source, distance = (grid.ravel() for grid in np.meshgrid(np.arange(members), reach, indexing="ij"))
-    return Edges(source, (source + (distance if up else -distance)) % members)

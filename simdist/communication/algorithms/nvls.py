@@ -53,14 +53,9 @@ class Nvls(Plan):
         # All ordered pairs of ranks within each server.
         own, other = np.nonzero(~np.eye(len(heads), dtype=bool))
         source, target = heads[own].ravel(), heads[other].ravel()
-        order = np.lexsort((target, source))
-        source, target = source[order], target[order]
         head = head_of[target]
-
-        def gather(step: int) -> Moves:
-            return Moves(source, target, share[head], share[head + 1], adds=True)
-
-        within = Phase(1, gather)
+        gather = Moves(source, target, share[head], share[head + 1], adds=True).sort_by_pair()
+        within = Phase(1, lambda _: gather)
         across = build_pipeline_phases(_trees(self.servers), payload_bytes, _PIECE) if heads.shape[1] > 1 else ()
         return (within, *across, within.mirrored())
 

@@ -41,18 +41,19 @@ def _ring_pass(ranks: IntArray, low: IntArray, high: IntArray, hop: int, late: i
     )
 
 
+def merge_moves(*parts: Moves) -> Moves:
+    """Merge rounds that all copy or all sum into one, with one message per rank pair."""
+    source, target, start, stop = map(np.concatenate, zip(*(part[:4] for part in parts), strict=True))
+    return Moves(source, target, start, stop, parts[0].adds).sort_by_pair()
+
+
 def merge_concurrent_phases(phases: Sequence[Phase]) -> Phase:
     """Merge equally long sequences of rounds to run concurrently, with one message per rank pair and round."""
     if len(phases) == 1:
         return phases[0]
 
     def moves(step: int) -> Moves:
-        parts = [phase.moves(step) for phase in phases]
-        source, target, start, stop = (
-            np.concatenate(column) for column in zip(*(part[:4] for part in parts), strict=True)
-        )
-        order = np.lexsort((start, target, source))
-        return Moves(source[order], target[order], start[order], stop[order], parts[0].adds)
+        return merge_moves(*(phase.moves(step) for phase in phases))
 
     def totals() -> list[Messages]:
         batches = [batch for phase in phases for batch in phase.sum_messages()]

@@ -41,8 +41,12 @@ class Moves(NamedTuple):
     stop: IntArray
     adds: BoolArray | bool = False
 
-    def where(self, kept: BoolArray) -> Moves:
-        """Return the transfers selected by the boolean mask ``kept``."""
+    def sort_by_pair(self) -> Moves:
+        """Return the transfers sorted so that those between the same two ranks form one message."""
+        return self.where(np.lexsort((self.start, self.target, self.source)))
+
+    def where(self, kept: BoolArray | npt.NDArray[np.intp]) -> Moves:
+        """Return the transfers selected by ``kept``, a boolean mask or an array of indices."""
         adds = self.adds if isinstance(self.adds, bool) else self.adds[kept]
         return Moves(self.source[kept], self.target[kept], self.start[kept], self.stop[kept], adds)
 
@@ -158,11 +162,10 @@ class _RoundBuilder:
     def build(self, moves: Moves) -> Round:
         source, target, size = moves.messages()
         previous, self._endpoints = self._endpoints, (source, target)
-        if previous is None or source is not previous[0] or target is not previous[1]:
+        changed = previous is None or source is not previous[0] or target is not previous[1]
+        if changed:
             self._by_size = {}
-            return tuple(zip(source.tolist(), target.tolist(), size.tolist(), strict=True))
-        sizes = np.unique(size).tolist()
-        if len(sizes) > self._MAX_CACHED_SIZES:
+        if changed or len(sizes := np.unique(size).tolist()) > self._MAX_CACHED_SIZES:
             return tuple(zip(source.tolist(), target.tolist(), size.tolist(), strict=True))
         result = np.empty(len(size), dtype=object)
         for nbytes in sizes:

@@ -63,7 +63,7 @@ class TwoLevel(Plan):
         check_op(op)
         shape, cut = self._shape(members), chunk_offsets(payload_bytes, members)
         if op == "all_to_all":
-            return (_exchange_within(shape, cut), _exchange_between(shape, cut))
+            return _exchange(shape, cut)
         within = _reduce_within(shape, cut)
         if op == "broadcast":
             return (_scatter_from(root, shape, cut), _broadcast_between(root, shape, cut), within.mirrored())
@@ -129,12 +129,6 @@ class _IslandLayout:
         return held
 
 
-def _sort_moves(source: IntArray, target: IntArray, start: IntArray, stop: IntArray, adds: bool = False) -> Moves:
-    """Return transfers sorted so that those between the same two ranks form one message."""
-    order = np.lexsort((start, target, source))
-    return Moves(source[order], target[order], start[order], stop[order], adds)
-
-
 def _reduce_within(shape: _IslandLayout, cut: IntArray) -> Phase:
     """Return a ring reduce-scatter within each island of nearby workers, leaving each chunk's sum on one local rank."""
     size = shape.size[:, None]
@@ -154,7 +148,7 @@ def _reduce_between(shape: _IslandLayout, cut: IntArray) -> Phase:
 
     def moves(step: int) -> Moves:
         here, there = (shape.island + 1 + step) % shape.count, (shape.island + 2 + step) % shape.count
-        return _sort_moves(shape.proxy[here, chunk], shape.proxy[there, chunk], cut[:-1], cut[1:], adds=True)
+        return Moves(shape.proxy[here, chunk], shape.proxy[there, chunk], cut[:-1], cut[1:], adds=True).sort_by_pair()
 
     return Phase(shape.count - 1, moves)
 
@@ -165,7 +159,7 @@ def _scatter_from(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
     chunk = np.flatnonzero(target != root)
 
     def moves(step: int) -> Moves:
-        return _sort_moves(np.full_like(chunk, root), target[chunk], cut[chunk], cut[chunk + 1])
+        return Moves(np.full_like(chunk, root), target[chunk], cut[chunk], cut[chunk + 1]).sort_by_pair()
 
     return Phase(1 if len(chunk) else 0, moves)
 
@@ -179,38 +173,24 @@ def _broadcast_between(root: int, shape: _IslandLayout, cut: IntArray) -> Phase:
         here = np.arange(0, shape.count - reach, 2 * reach)
         source, target = (shape.proxy[(place + shape.island[root]) % shape.count] for place in (here, here + reach))
         parts = np.tile(chunk, len(here))
-        return _sort_moves(source.ravel(), target.ravel(), cut[parts], cut[parts + 1])
+        return Moves(source.ravel(), target.ravel(), cut[parts], cut[parts + 1]).sort_by_pair()
 
     return Phase(tree_depth(shape.count), moves)
 
 
-def _exchange_within(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return stage 1 of a hierarchical all-to-all: each rank sends every chunk to the nearby rank that forwards it."""
+def _exchange(shape: _IslandLayout, cut: IntArray) -> tuple[Phase, Phase]:
+    """Return the two stages of a hierarchical all-to-all.
+
+    Each rank sends every chunk to the nearby rank that forwards it. Then chunks cross to their destinations, one remote
+    island per round.
+    """
     origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
     proxy = shape.proxy[shape.island[origin], destination]
-    send_step = (shape.place[proxy] - shape.place[origin]) % shape.size[origin] - 1
-
-    def moves(step: int) -> Moves:
-        active = send_step == step
-        start = origin[active] * cut[-1] + cut[destination[active]]
-        return _sort_moves(
-            origin[active], proxy[active], start, start + cut[destination[active] + 1] - cut[destination[active]]
-        )
-
-    return Phase(int(shape.size.max()) - 1, moves)
-
-
-def _exchange_between(shape: _IslandLayout, cut: IntArray) -> Phase:
-    """Return stage 2 of a hierarchical all-to-all: chunks cross to their destinations, one remote island per round."""
-    origin, destination = (grid.ravel() for grid in np.indices((shape.members, shape.members)))
-    proxy = shape.proxy[shape.island[origin], destination]
-    send_step = (shape.island[destination] - shape.island[origin]) % shape.count - 1
-
-    def moves(step: int) -> Moves:
-        active = send_step == step
-        start = origin[active] * cut[-1] + cut[destination[active]]
-        return _sort_moves(
-            proxy[active], destination[active], start, start + cut[destination[active] + 1] - cut[destination[active]]
-        )
-
-    return Phase(shape.count - 1, moves)
+    start, stop = origin * cut[-1] + cut[destination], origin * cut[-1] + cut[destination + 1]
+    within, between = Moves(origin, proxy, start, stop), Moves(proxy, destination, start, stop)
+    step_within = (shape.place[proxy] - shape.place[origin]) % shape.size[origin] - 1
+    step_between = (shape.island[destination] - shape.island[origin]) % shape.count - 1
+    return (
+        Phase(int(shape.size.max()) - 1, lambda step: within.where(step_within == step).sort_by_pair()),
+        Phase(shape.count - 1, lambda step: between.where(step_between == step).sort_by_pair()),
+    )
