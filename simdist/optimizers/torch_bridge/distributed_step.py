@@ -11,8 +11,6 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-from torch.nn import Parameter
-from torch.optim import Optimizer
 
 from simdist.errors import ProgramError
 from simdist.linalg.costs import Cost, merge_costs
@@ -24,30 +22,21 @@ from simdist.optimizers.torch_bridge.functional_step import (
     compute_eval_params,
     run_functional_step,
 )
+from simdist.optimizers.torch_bridge.probe import ProbeTarget
 from simdist.optimizers.torch_bridge.state_snapshots import OptimizerSnapshot, map_snapshot_tensors
 from simdist.program import Worker
 from simdist.program.random import stream
 from simdist.program.state_serialization import DynamicState, iter_tensors
 
 
-class SteppableOptimizer(Protocol):
+class SteppableOptimizer(ProbeTarget, Protocol):
     """The part of the ``TorchOptimizer`` interface that the distributed step uses."""
-
-    @property
-    def title(self) -> str: ...
-
-    @property
-    def lr(self) -> float: ...
 
     @property
     def on_shards(self) -> bool: ...
 
     @property
     def gather_parameters(self) -> bool: ...
-
-    def make(self, p: Parameter, decay: float) -> Optimizer: ...
-
-    def __hash__(self) -> int: ...
 
 
 class TorchState(NamedTuple):
@@ -224,26 +213,21 @@ def _worker_dims(stack: Stack, state: TorchState, *tensors: Tensor) -> tuple[int
 
 def _get_stack_snapshot(state: TorchState, lead: int, shape: tuple[int, ...]) -> OptimizerSnapshot:
     """Return the optimizer snapshot of parameters that are stepped as one tensor, broadcast to ``shape``."""
+
+    def expand(t: Tensor) -> Tensor:
+        # Only tensors shaped like the parameters have the ``lead`` dimensions that index workers.
+        alike = t.ndim == len(shape) and t.shape[lead:] == shape[lead:]
+        return t.expand(shape).clone() if alike and t.shape != shape else t
+
     (memory,) = state.held["memories"]
-    expanded: OptimizerSnapshot = map_snapshot_tensors(memory, lambda t: _expand_over_workers(t, lead, shape))
+    expanded: OptimizerSnapshot = map_snapshot_tensors(memory, expand)
     return expanded
 
 
 def _get_matrix_snapshot(state: TorchState, worker_index: tuple[int, ...], i: int, stack: Stack) -> OptimizerSnapshot:
     """Return the optimizer snapshot of matrix ``i`` on the worker at ``worker_index``."""
-    snapshot: OptimizerSnapshot = state.held["memories"][_snapshot_index(worker_index, state, i, stack)]
-    return snapshot
-
-
-def _expand_over_workers(t: Tensor, lead: int, shape: tuple[int, ...]) -> Tensor:
-    """Expand a parameter-shaped state tensor over the first ``lead`` (worker) dimensions; leave others unchanged."""
-    alike = t.ndim == len(shape) and t.shape[lead:] == shape[lead:]
-    return t.expand(shape).clone() if alike and t.shape != shape else t
-
-
-def _snapshot_index(worker_index: tuple[int, ...], state: TorchState, i: int, stack: Stack) -> int:
-    """Return the position in ``memories`` of matrix ``i`` on a worker; workers with broadcast state share one."""
     index = 0
     for at, size in zip(worker_index, state.held["lead"], strict=True):
-        index = index * size + min(at, size - 1)
-    return index * len(stack.names) + i
+        index = index * size + min(at, size - 1)  # workers with broadcast state share one snapshot
+    snapshot: OptimizerSnapshot = state.held["memories"][index * len(stack.names) + i]
+    return snapshot

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -44,7 +45,7 @@ def reshard_torch_state(
     if rule.on_shards:
         snapshots = [_select_stack_snapshot(state["held"]) for state in saved]
         split = _zip_snapshots(snapshots, partial(_reshard_tensor, rule.title, old, len(x)))
-        memories = [[_zip_snapshots([split], partial(_take, shard))] for shard in range(len(x))]
+        memories = [[map_snapshot_tensors(split, itemgetter(shard))] for shard in range(len(x))]
     else:
         # Every shard has the snapshots of the full parameters.
         held, count = saved[0]["held"], len(old.names)
@@ -87,10 +88,6 @@ def _reshard_tensor(title: str, old: Stack, shards: int, parts: list[Tensor]) ->
     if first.ndim > 1:
         raise InputError(f"{title} keeps a tensor of shape {tuple(first.shape)}, which is not that of its parameters")
     return first.expand(shards, *first.shape)
-
-
-def _take(shard: int, stacked: list[Tensor]) -> Tensor:
-    return stacked[0][shard]
 
 
 def _zip_snapshots(snapshots: list[Any], combine: Callable[[list[Tensor]], Tensor]) -> Any:
