@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import add
 from typing import TypeAlias
 
@@ -36,7 +36,9 @@ class HubRoutes:
         hubs = [node for node, steps in enumerate(entering) if len(steps) >= MIN_HUB_DEGREE]
         self._hubs = hubs if len(hubs) <= MAX_HUBS else []
         self._search = search
-        self._region = _label_regions(leaving, self._hubs) if self._hubs else []
+        # Regions are the weakly connected components that remain without the hubs' links.
+        links = ((a, b) for a, steps in enumerate(leaving) if a not in hubs for b, _ in steps if b not in hubs)
+        self._region = label_components(len(leaving), links) if self._hubs else []
         self._trees = [_search_from(hub, leaving) for hub in self._hubs]
         #: By node, the costs and the paths to each hub, and from each hub.
         self._to_hubs: dict[int, tuple[Sequence[float], Sequence[tuple[int, ...]]]] = {}
@@ -74,9 +76,9 @@ def _search_from(hub: int, leaving: Adjacency) -> dict[int, CostedPath]:
     return found
 
 
-def _label_regions(leaving: Adjacency, hubs: Sequence[int]) -> list[int]:
-    """Label the weakly connected components that remain without the hubs' links (union-find)."""
-    parent = list(range(len(leaving)))
+def label_components(count: int, edges: Iterable[tuple[int, int]]) -> list[int]:
+    """Return a label for each of ``count`` nodes that identifies its connected component (union-find)."""
+    parent = list(range(count))
 
     def find_root(node: int) -> int:
         while parent[node] != node:
@@ -84,8 +86,7 @@ def _label_regions(leaving: Adjacency, hubs: Sequence[int]) -> list[int]:
             node = parent[node]
         return node
 
-    for node, steps in enumerate(leaving):
-        for near, _ in () if node in hubs else steps:
-            if near not in hubs:
-                parent[find_root(near)] = find_root(node)
-    return list(map(find_root, range(len(leaving))))
+    for node, near in edges:
+        if near != node:
+            parent[find_root(near)] = find_root(node)
+    return list(map(find_root, range(count)))

@@ -8,14 +8,9 @@ so a compiler cannot fuse them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
-
 import numpy as np
 
-if TYPE_CHECKING:
-    import numpy.typing as npt
-
-Floats: TypeAlias = "npt.NDArray[np.float64]"
+from simdist.network.array_types import Floats
 
 #: Numerator and denominator coefficients, in ascending powers, of the inverse normal CDF in its center, tails and far
 #: tails (Wichura 1988, Algorithm AS 241, PPND16; relative error 1e-16).

@@ -78,6 +78,11 @@ class LockstepClock:
         self._pricer, self._start, self._lag, self._in_flight = pricer, self._now, None, ()
         self._steady = None
 
+    def predict_end(self, ops: StepOps) -> float:
+        """Return the time at which the next step would end if it consisted of ``ops``."""
+        timing = self._pricer.simulate(ops, self._lag, self._number + 1, self._start, self._in_flight)
+        return self._start + timing.duration
+
     def advance(self, ops: StepOps) -> StepTimes:
         """Simulate the next step and advance the clock to its end."""
         self._number += 1

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from simdist.communication.descriptors import StepOps
 from simdist.errors import InputError
-from simdist.timing.graph.background import InFlight
-from simdist.timing.step_time import StepSimulator, StepTiming
+from simdist.timing.lockstep_clock import LockstepClock
+from simdist.timing.step_time import StepSimulator
 from simdist.units import format_time
 
 #: A wait longer than this many seconds is announced, so that it does not look like a hang.
@@ -50,14 +50,10 @@ class Pacer:
     """
 
     def __init__(self, pricer: StepSimulator, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
-        self._pricer = pricer
+        self._simulated = LockstepClock(pricer)
         self._clock = clock
         self._sleep = sleep
         self._origin: float | None = None
-        self._step_start = 0.0
-        self._lag: tuple[float, ...] | None = None
-        self._in_flight: tuple[InFlight, ...] = ()
-        self._number = 1
         self._last: StepOps = ()
 
     def __call__(self, ops: StepOps) -> None:
@@ -69,14 +65,8 @@ class Pacer:
         if self._origin is None:
             self._origin = now
         if len(ops) <= len(self._last):
-            finished = self._simulate(self._last)
-            self._number += 1
-            self._step_start += finished.advance
-            self._lag, self._in_flight = finished.lag_after, finished.in_flight
+            self._simulated.advance(self._last)
         self._last = ops
-        due = self._origin + self._step_start + self._simulate(ops).duration
+        due = self._origin + self._simulated.predict_end(ops)
         if due > now:
             self._sleep(due - now)
-
-    def _simulate(self, ops: StepOps) -> StepTiming:
-        return self._pricer.simulate(ops, self._lag, self._number, self._step_start, self._in_flight)

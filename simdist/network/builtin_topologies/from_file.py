@@ -80,12 +80,9 @@ class FromFile(Topology):
         for (one, other), link in self._links(file_graph).items():
             graph.add_edge(one, other, **link)
             if not file_graph.is_directed():
-                back = (
-                    {"name": f"{link['name']} back"}
-                    if link.get("duplex", self.duplex) == "full" and "name" in link
-                    else {}
-                )
-                graph.add_edge(other, one, **link | back)
+                graph.add_edge(other, one, **link)
+                if link.get("duplex", self.duplex) == "full" and "name" in link:
+                    graph[other][one]["name"] = f"{link['name']} back"
         return graph
 
     def hosts(self, count: int) -> tuple[str, ...]:
@@ -164,8 +161,10 @@ class FromFile(Topology):
             )
         links: dict[tuple[str, str], dict[str, Any]] = {}
         missing: dict[str, list[str]] = {"bandwidth": [], "latency": []}
+        named = []
         for one, other, data in file_graph.edges(data=True):
             where = f"link {str(one)!r} - {str(other)!r} of {self.path}"
+            named.append((where, data))
             if one == other:
                 raise InputError(
                     f"got a link from {str(one)!r} to itself in {self.path}; expected links between two nodes"
@@ -174,14 +173,11 @@ class FromFile(Topology):
                 raise InputError(f"got duplex {data['duplex']!r} on {where}; expected 'full' or 'half'")
             bandwidth = read_link_bandwidth(data, where, defaults)
             latency = read_link_latency(data, nodes[one], nodes[other], where, defaults)
-            for attribute, value in (("bandwidth", bandwidth), ("latency", latency)):
-                if value is None:
-                    label = (
-                        f" (LinkLabel {data['LinkLabel']!r})"
-                        if attribute == "bandwidth" and "LinkLabel" in data
-                        else ""
-                    )
-                    missing[attribute].append(where + label)
+            if bandwidth is None:
+                label = f" (LinkLabel {data['LinkLabel']!r})" if "LinkLabel" in data else ""
+                missing["bandwidth"].append(where + label)
+            if latency is None:
+                missing["latency"].append(where)
             if bandwidth is None or latency is None:
                 continue
             link: dict[str, Any] = {key: data[key] for key in ("duplex", "name") if key in data}
@@ -193,10 +189,6 @@ class FromFile(Topology):
         for attribute, locations in missing.items():
             if locations:
                 raise _missing_attribute_error(attribute, locations, file_graph.number_of_edges())
-        named = [
-            (f"link {str(one)!r} - {str(other)!r} of {self.path}", data)
-            for one, other, data in file_graph.edges(data=True)
-        ]
         check_unitless_values(named, defaults)
         return links
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from simdist.files.csv_reader import DecimalSeparator
 from simdist.network.bandwidth_variation import Period, PositiveSeconds
 from simdist.network.traces.columns import RateUnit, TimeUnit
 from simdist.settings import AbsolutePath, Settings
-
-if TYPE_CHECKING:
-    pass
 
 
 class BandwidthTrace(Settings):

@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from simdist.communication.algorithms import Plan
 from simdist.network.array_types import Floats
@@ -19,8 +18,6 @@ from simdist.timing.collectives.route_sets import Index
 from simdist.timing.collectives.segments import iter_segments
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL, CollectiveProgress, run_phases, simulate_round
-
-_LinkMask: TypeAlias = "npt.NDArray[np.bool_]"
 
 
 @dataclass(frozen=True, eq=False)
@@ -158,7 +155,7 @@ class CollectiveTimer:
         for number, (group, own) in enumerate(zip(groups, rounds, strict=True)):
             for source, target in {message[:2] for transfers, _ in own for message in transfers}:
                 used[number, list(self._network.route(group[source], group[target]).links)] = True
-        if not _are_disjoint(used):
+        if (used.sum(axis=0) > 1).any():
             return None  # groups that share links would have to stay exactly in sync at every capacity change
         seconds = np.zeros(len(groups))
         for number, (group, own, plan, tail) in enumerate(zip(groups, rounds, plans, tails, strict=True)):
@@ -176,7 +173,3 @@ class CollectiveTimer:
                 course.add_segment(simulate_round(self._network, (group,), part, now))
             seconds[number] = course.end_times[0]
         return GroupDurations.from_links(seconds, map(np.flatnonzero, used))
-
-
-def _are_disjoint(used: _LinkMask) -> bool:
-    return bool((used.sum(axis=0) <= 1).all())

@@ -53,14 +53,7 @@ class Rendezvous:
     def post_send(self, source: int, op: SendOp, arrived: Callable[[], None]) -> None:
         """Post a send, which starts once the receiver has posted a matching receive."""
         offer = _Offer(source, op, arrived)
-        notification = next(
-            (
-                notification
-                for notification in self._notifications[op.to]
-                if notification.matches(offer.source, offer.op.tag)
-            ),
-            None,
-        )
+        notification = next((one for one in self._notifications[op.to] if one.matches(source, op.tag)), None)
         if notification is None:
             self._offers[op.to].append(offer)
             return
@@ -92,9 +85,8 @@ class Rendezvous:
         return self._network.route(sender, recipient).word < self._skew
 
     def _accept(self, receiver: int, offer: _Offer) -> None:
-        if self._is_within_skew(
-            receiver, offer.source
-        ):  # the message starts before its sender can send any notification
+        if self._is_within_skew(receiver, offer.source):
+            # The message starts before its sender can send any notification.
             self._in_flight[offer.source, receiver] = offer
         self._notify(receiver, offer.source, partial(self._start, offer))
 

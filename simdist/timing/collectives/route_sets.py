@@ -17,6 +17,7 @@ import numpy.typing as npt
 from simdist.communication.algorithms.transfers import IntArray, SizeRotation
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import Route, compute_window_seconds, drain
+from simdist.network.hub_routes import label_components
 from simdist.network.network import Network
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
@@ -104,12 +105,7 @@ class RouteSet:
 
     def __init__(self, network: Network, groups: Index, source: IntArray, target: IntArray) -> None:
         self._shape = groups.shape[0], len(source)
-        routes = [
-            network.route(sender, receiver)
-            for sender, receiver in zip(
-                groups[:, source].ravel().tolist(), groups[:, target].ravel().tolist(), strict=True
-            )
-        ]
+        routes = list(map(network.route, groups[:, source].ravel().tolist(), groups[:, target].ravel().tolist()))
         self._latency = np.array([route.latency for route in routes])
         self._ack_latency = np.array([route.word for route in routes])
         self._crossed: Index = np.array([link for route in routes for link in route.links], dtype=np.intp)
@@ -212,24 +208,12 @@ def _singleton_clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cl
 
 
 def _clusters(routes: Sequence[Route], per_group: int) -> Iterator[_Cluster]:
-    """Yield the connected components of messages that share links (union-find)."""
-    parent = list(range(len(routes)))
-
-    def root(one: int) -> int:
-        while parent[one] != one:
-            parent[one] = parent[parent[one]]
-            one = parent[one]
-        return one
-
+    """Yield the connected components of messages that share links."""
     first_user: dict[int, int] = {}
-    for number, route in enumerate(routes):
-        for link in route.links:
-            other = first_user.setdefault(link, number)
-            if other != number:
-                parent[root(number)] = root(other)
+    sharers = ((first_user.setdefault(link, n), n) for n, route in enumerate(routes) for link in route.links)
     components: dict[int, list[int]] = {}
-    for number in range(len(routes)):
-        components.setdefault(root(number), []).append(number)
+    for number, label in enumerate(label_components(len(routes), sharers)):
+        components.setdefault(label, []).append(number)
     for members in components.values():
         places = sorted({number % per_group for number in members})
         # Start after the widest gap, so that clusters that are rotations of each other compare equal.

@@ -43,8 +43,8 @@ def _keyword_or_path(value: str) -> str:
     return value if value in CODEC_KEYWORDS else resolve_absolute_path(value)
 
 
-def _check_preset(device: str) -> str:
-    if device not in (known := devices.names()):
+def _check_device(device: str, *others: str) -> str:
+    if device not in (known := [*devices.names(), *others]):
         raise ValueError(
             f"got unknown device {device!r}; expected one of {', '.join(known)}.{suggest(device.lower(), known)}"
         )
@@ -63,7 +63,7 @@ class WorkerGroup(Settings):
     """
 
     workers: PositiveInt
-    device: Annotated[str, AfterValidator(_check_preset)]
+    device: Annotated[str, AfterValidator(_check_device)]
     mfu: PositiveFraction | None = None
     memory: Bytes | None = None
     batch_share: PositiveFraction = 1.0
@@ -142,12 +142,7 @@ class ComputeSettings(Settings):
     @field_validator("device")
     @classmethod
     def _known_device(cls, value: str) -> str:
-        known = [*devices.names(), CUSTOM]
-        if value not in known:
-            raise ValueError(
-                f"got unknown device {value!r}; expected one of {', '.join(known)}.{suggest(value.lower(), known)}"
-            )
-        return value
+        return _check_device(value, CUSTOM)
 
     @model_validator(mode="after")
     def _peak_with_custom(self) -> ComputeSettings:
