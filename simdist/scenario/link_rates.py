@@ -81,22 +81,23 @@ def _has_marker(metadata: Iterable[Any]) -> bool:
 def _contains_rate(annotation: Any) -> bool:
     """Return whether a type contains a rate or file field, such as ``Rate | None``, a rate matrix or a trace."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return any(
-            _has_marker(field.metadata) or _contains_rate(field.annotation)
-            for field in annotation.model_fields.values()
-        )
+        return bool(_list_rate_fields(annotation))
     return _has_marker(getattr(annotation, "__metadata__", ())) or any(map(_contains_rate, typing.get_args(annotation)))
 
 
 def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float]) -> bool:
     """Return whether setting ``network.bandwidth`` to any rate in ``others`` (bit/s) changes some link's rate."""
+    return _changes_links(network, workers, "bandwidth", others)
+
+
+def _changes_links(network: Topology, workers: int, key: str, values: Iterable[float]) -> bool:
     hosts = network.hosts_needed(workers)
 
-    def rates(topology: Topology) -> list[float]:
-        return [data["bandwidth"] for _, _, data in topology.graph(hosts).edges(data=True)]
+    def read_links(topology: Topology) -> list[float]:
+        return [data[key] for _, _, data in topology.graph(hosts).edges(data=True)]
 
-    current = rates(network)
-    return any(rates(network.model_copy(update={"bandwidth": other})) != current for other in others)
+    current = read_links(network)
+    return any(read_links(network.model_copy(update={key: value})) != current for value in values)
 
 
 def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
@@ -120,8 +121,7 @@ def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
             raise InputError(
                 f"network.bandwidth: got {', '.join(map(format_rate, rates))}, but no link of this network uses that "
                 f"setting: the rates come from {_format_settings(get_other_rate_settings(network))}; change those, or "
-                "scale all "
-                "links with --over network.speed=0.1,1,10"
+                "scale all links with --over network.speed=0.1,1,10"
             )
 
 
@@ -132,12 +132,8 @@ def check_latency_used(scenarios: Sequence[S], own: float) -> None:
         InputError: if the link latencies stay the same.
     """
     for scenario in scenarios:
-        network, hosts = scenario.network, scenario.network.hosts_needed(scenario.workers)
-        delays = [
-            [data["latency"] for _, _, data in topology.graph(hosts).edges(data=True)]
-            for topology in (network, network.model_copy(update={"latency": own}))
-        ]
-        if network.latency != own and delays[0] == delays[1]:
+        network = scenario.network
+        if not _changes_links(network, scenario.workers, "latency", [own]) and network.latency != own:
             raise InputError(
                 f"network.latency: got {format_time(network.latency)}, but no link of this network uses that setting; "
                 "change the latencies at their source, such as network.latencies for 'wan' or the file for 'file'"

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
+import torch
 from pydantic import (
     BeforeValidator,
     Field,
@@ -63,9 +64,6 @@ from simdist.schedules.schedule import Schedule, schedules
 from simdist.settings import Coerced, NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings
 from simdist.workloads.workload import Unit, Workload, workloads
-
-if TYPE_CHECKING:
-    import torch
 
 WORKLOAD = ComponentKind(workloads, Workload, "simdist.workloads")
 SCHEDULE = ComponentKind(schedules, Schedule, "simdist.schedules", default="every_step")
@@ -289,8 +287,6 @@ class Sweep(Settings):
 
 def torch_dtype(name: str) -> torch.dtype:
     """Return the ``torch.dtype`` with the given name."""
-    import torch
-
     dtype = getattr(torch, name)
     assert isinstance(dtype, torch.dtype)
     return dtype
@@ -298,14 +294,11 @@ def torch_dtype(name: str) -> torch.dtype:
 
 def check_machine(scenario: Scenario) -> None:
     """Raise InputError if the scenario requests a CUDA device and this machine has none."""
-    if scenario.engine.device == "cuda":
-        import torch
-
-        if not torch.cuda.is_available():
-            raise InputError(
-                "engine.device: got 'cuda', but torch finds no CUDA device here; "
-                "expected 'cpu', or a machine with a GPU and a CUDA build of torch"
-            )
+    if scenario.engine.device == "cuda" and not torch.cuda.is_available():
+        raise InputError(
+            "engine.device: got 'cuda', but torch finds no CUDA device here; "
+            "expected 'cpu', or a machine with a GPU and a CUDA build of torch"
+        )
 
 
 def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool = False) -> None:

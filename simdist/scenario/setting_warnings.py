@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from math import prod
@@ -42,12 +43,13 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
     task = job.task
     updated = [param for unit in task.units for param in unit.params if param.moves]
     _check_groups(scenario, updated)
+    inner = scenario.schedule.averages("shards", job)
     return [
         *task.notes,
         *(() if scenario.network.trace is None else read_trace_file(scenario.network.trace).notes),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
-        *_note_decay(scenario, scenario.schedule.averages("shards", job)),
+        *_note_decay(scenario, inner),
         *_note_checkpointing(scenario, task),
         *_note_cycles(scenario, planned and scenario.losses is None),
         *scenario.schedule.review(job),
@@ -55,12 +57,12 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *(review_expected_ratios(scenario) if planned else []),
         *_note_warmup(scenario, job),
         *([] if planned else _note_rates_and_averages(scenario, job)),
-        *review_clipping(scenario.schedule.averages("shards", job)),
+        *review_clipping(inner),
         *_note_auxiliary(scenario.optimizer.unwrap(), updated),
         *_note_compression(scenario, job),
         *_note_stages(scenario, job),
         *_note_prerequisites(scenario),
-        *_note_mesh(scenario, scenario.schedule.averages("shards", job)),
+        *_note_mesh(scenario, inner),
         *find_method_deviations(scenario, job),
         *_note_frozen(task),
         *([] if planned else review_loss_dtype(scenario, job)),
@@ -180,24 +182,20 @@ def _explain_no_decay(updated: list[ParamSpec]) -> str:
 
 
 def _format_roles(updated: list[ParamSpec]) -> str:
-    counts: dict[str, int] = {}
-    for param in updated:
-        counts[param.role] = counts.get(param.role, 0) + 1
-    return ", ".join(f"{count} {role}" for role, count in counts.items())
+    return ", ".join(f"{count} {role}" for role, count in Counter(param.role for param in updated).items())
 
 
-def _note_cycles(scenario: Scenario, planned: bool) -> list[str]:
+def _note_cycles(scenario: Scenario, planned: bool) -> Iterator[str]:
     """Warn if the run is shorter than the period of its schedule or optimizer, such as DiLoCo's sync interval.
 
     For an estimate without training (``planned``), also warn if the steps are not a whole number of periods.
     """
-    steps, notes = scenario.steps, []
+    steps = scenario.steps
     for key, method in (("schedule", scenario.schedule), ("optimizer", scenario.optimizer)):
         if steps < method.cycle or (planned and steps % method.cycle):
             line = f"{key}: {method.name} has a cycle of {method.cycle} steps; got {steps}"
             advice = f", so the average step is not representative of a full run; use --set steps={method.cycle}"
-            notes.append(line + (advice if planned else ""))
-    return notes
+            yield line + (advice if planned else "")
 
 
 def _note_rates_and_averages(scenario: Scenario, job: Job) -> Iterator[str]:
@@ -215,17 +213,14 @@ def _note_rates_and_averages(scenario: Scenario, job: Job) -> Iterator[str]:
         yield f"evaluation.swa: has no effect because the run ends before step {swa.start + swa.every}"
 
 
-def _note_warmup(scenario: Scenario, job: Job) -> list[str]:
+def _note_warmup(scenario: Scenario, job: Job) -> Iterator[str]:
     warmup, steps = scenario.lr_schedule.warmup, scenario.steps
-    if warmup <= steps:
-        return []
-    share = scenario.lr_schedule.at_batch_size(steps - 1, steps, 1.0, job.batch_size)
-    return [
-        (
+    if warmup > steps:
+        share = scenario.lr_schedule.at_batch_size(steps - 1, steps, 1.0, job.batch_size)
+        yield (
             f"lr_schedule.warmup: {warmup} steps exceeds the run's {steps}, so the learning rate only reaches "
             f"{share:.3g} of optimizer.lr"
         )
-    ]
 
 
 def _note_auxiliary(rule: Rule, updated: list[ParamSpec]) -> list[str]:
@@ -253,8 +248,7 @@ def find_non_default_settings(rule: Rule) -> dict[str, Any]:
     return {key: value for key, value in values.items() if value != fields[key].get_default(call_default_factory=True)}
 
 
-def _note_compression(scenario: Scenario, job: Job) -> list[str]:
-    lines = []
+def _note_compression(scenario: Scenario, job: Job) -> Iterator[str]:
     for axis in ("shards", "replicas"):
         method = job.compressions.on(axis)
         if method is None:
@@ -264,50 +258,46 @@ def _note_compression(scenario: Scenario, job: Job) -> list[str]:
         reduction = averaged.reduction(layout)
         size = layout.mesh.size(axis)
         if size == 1:
-            lines.append(f"compression.{axis}: {method.name} has no effect because mesh.{axis} is 1")
+            yield f"compression.{axis}: {method.name} has no effect because mesh.{axis} is 1"
         elif not any(reduction.compressed(axis, piece) for piece in layout.moving):
-            lines.append(
+            yield (
                 f"compression.{axis}: {method.name} applies to none of the {len(layout.moving)} gradients, which are "
                 "averaged as usual"
             )
-    return lines
 
 
-def _note_mesh(scenario: Scenario, job: Job) -> list[str]:
+def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:
     """Warn if ``mesh.gradient_sync``, ``mesh.matrix_batches`` or ``mesh.shard_dim`` has no effect."""
-    mesh, layout, lines = scenario.mesh, job.layout(), []
+    mesh, layout = scenario.mesh, job.layout()
     if mesh.gradient_sync is not None and not (mesh.replicas > 1 and any(piece.synced for piece in layout.moving)):
         reason = (
             "the mesh has one replica" if mesh.replicas == 1 else f"{scenario.optimizer.name} averages no gradients"
         )
-        lines.append(f"mesh.gradient_sync: {mesh.gradient_sync} has no effect because {reason}")
+        yield f"mesh.gradient_sync: {mesh.gradient_sync} has no effect because {reason}"
     if mesh.matrix_batches is not None and not (job.mesh.workers > 1 and layout.batched):
         reason = "there is one worker" if job.mesh.workers == 1 else f"{scenario.optimizer.name} batches no matrices"
-        lines.append(f"mesh.matrix_batches: {mesh.matrix_batches} has no effect because {reason}")
+        yield f"mesh.matrix_batches: {mesh.matrix_batches} has no effect because {reason}"
     if mesh.shard_dim is not None and not job.shard_dims:
-        lines.append(
+        yield (
             f"mesh.shard_dim: {mesh.shard_dim} has no effect because no parameter has much less padding along another "
             "dimension that the training method supports"
         )
-    return lines
 
 
-def _note_frozen(task: Task) -> list[str]:
+def _note_frozen(task: Task) -> Iterator[str]:
     """Report the parameters that are frozen or do not contribute to the loss."""
     params = [param for unit in task.units for param in unit.params]
-    lines = []
     frozen = [param for param in params if not param.trained]
     if frozen:
         elements, total = (sum(prod(param.shape) for param in group) for group in (frozen, params))
-        lines.append(
+        yield (
             f"{len(frozen)} of {len(params)} parameters are frozen ({elements:,} of {total:,} elements): they are "
             "sharded and gathered like the others, but have no gradients"
         )
     unused = [param.name for param in params if param.trained and not param.reached]
     if unused:
         more = f" and {len(unused) - 3} more" if len(unused) > 3 else ""
-        lines.append(f"the loss does not depend on {', '.join(unused[:3])}{more}: these parameters are not updated")
-    return lines
+        yield f"the loss does not depend on {', '.join(unused[:3])}{more}: these parameters are not updated"
 
 
 def _note_bandwidth(scenario: Scenario) -> list[str]:
