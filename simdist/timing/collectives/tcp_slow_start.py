@@ -52,7 +52,7 @@ def compute_message_delay(network: Network, source: int, target: int, size: int)
     if math.isinf(network.first_window):
         return 0.0
     links, latency, ack_latency, window = network.route(source, target)
-    wire = max(window.min_send_seconds(size), *(size * 8 / float(network.capacities[link]) for link in links))
+    wire = max([window.min_send_seconds(size), *(size * 8 / float(network.capacities[link]) for link in links)])
     return compute_delay(size, 0.0, network.first_window, wire, latency + ack_latency)
 
 

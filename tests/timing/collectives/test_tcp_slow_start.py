@@ -187,3 +187,9 @@ def test_who_waits_for_a_link_waits_for_windows_meanwhile() -> None:
             ocean.network(16), (2, 8), collectives_named("nccl"), ComputeModel(1.0, (1.0,) * 16), exact=exact
         )
         assert pricer.simulate(step).duration == pytest.approx(1e9 / (2 * 3 * MIB) * 0.08, rel=0.01)
+
+
+def test_a_message_within_a_host_without_links_has_no_delay() -> None:
+    network = Star(workers_per_host=2, initial_window=10).network(4)
+    assert compute_message_delay(network, 0, 1, MIB) == 0
+    assert compute_message_delay(network, 0, 2, MIB) > 0
