@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
+from torch import Tensor
+
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import Replica, WorkerState
@@ -86,7 +88,7 @@ class ReplicaProgram(Program):
             state = _replace_trained(state, self.replica.update_average(worker, trained, previous, step))
         if self.job.evaluates(step) and (group := self._select_group(worker, step)) is not None:
             if self.ends_with_drift:
-                report["replica_drift"] = await measure_replica_drift(group, self.get_trained(state).params)
+                report["replica_drift"] = await self._measure_drift(group, state)
             report |= await self.evaluate(group, state)
         return state, report
 
@@ -111,6 +113,11 @@ class ReplicaProgram(Program):
         skipped = () if self.averages_frozen else trained.still
         local |= {name: await replicas.mean(x) for name, x in local.items() if name not in skipped}
         return await self.replica.whole(worker, local) | await self.replica.combine_buffers(worker, trained.buffers)
+
+    async def _measure_drift(self, worker: Worker, state: Any) -> Tensor:
+        trained = self.get_trained(state)
+        # A frozen pipeline stage adds zero to the sums over stages.
+        return await measure_replica_drift(worker, trained.params or [next(iter(trained.still.values())).new_zeros(1)])
 
     def _select_group(self, worker: Worker, step: int) -> Worker | None:
         if (replicas := self.list_model_replicas(step)) is None:

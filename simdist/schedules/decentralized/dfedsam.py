@@ -52,7 +52,7 @@ class DFedSAMProgram(MixingProgram):
     settings: DFedSAM
 
     async def synchronize(self, worker: Worker, state: WorkerState, step: int) -> WorkerState:
-        if step % self.every == 0:
+        if self.mixes(step):
             first = (step // self.every - 1) * self.settings.gossip_steps
             for index in range(first, first + self.settings.gossip_steps):
                 state = await self.gossip(worker, state, index)

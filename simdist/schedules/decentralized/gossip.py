@@ -80,6 +80,10 @@ class MixingProgram(ReplicaProgram):
         self.settings, self.every = settings, settings.every
         self.graphs = settings.build_graphs(job.mesh.replicas, job.seed)
 
+    def mixes(self, step: int) -> bool:
+        """Return whether the replicas exchange parameters in ``step``. A frozen pipeline stage has none to send."""
+        return step % self.every == 0 and bool(self.replica.layout.assignments)
+
     async def gossip(self, worker: Worker, state: WorkerState, index: int) -> WorkerState:
         """Replace the parameters with their mix over the graph ``index``, counted from 0."""
         return await self.mix_with_neighbors(worker, state, await self.send_to_neighbors(worker, state, index), index)
@@ -165,7 +169,7 @@ class GossipProgram(MixingProgram):
     settings: Gossip
 
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
-        communicates, adapts_first = step % self.every == 0, self.settings.order == "adapt_combine"
+        communicates, adapts_first = self.mixes(step), self.settings.order == "adapt_combine"
         before, index = state, step // self.every - 1
         if communicates and not adapts_first:
             sent = await self.send_to_neighbors(worker, state, index)

@@ -13,7 +13,7 @@ from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.local_step import charge_elementwise
 from simdist.parallelism.replica import WorkerState
-from simdist.parallelism.replica_statistics import average_models, measure_replica_drift
+from simdist.parallelism.replica_statistics import average_models
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.program import MeshShape, Worker, together
 from simdist.program.program import Report
@@ -154,7 +154,7 @@ class MoDeSTProgram(ReplicaProgram):
             trained, report = await self.replica.train(trainer.within("shards"), trained, step)
             report["present_replicas"] = len(trainers)
             if evaluates:
-                report["replica_drift"] = await measure_replica_drift(worker.among(trainers), trained.params)
+                report["replica_drift"] = await self._measure_drift(worker.among(trainers), trained)
         if step in self.plan.handovers:
             trained = await self._hand_over(worker, trained, self.plan.handovers[step])
         return await self.finish_step(worker, state._replace(trained=trained), step, report)

@@ -6,7 +6,6 @@ from typing import ClassVar
 
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import WorkerState
-from simdist.parallelism.replica_statistics import measure_replica_drift
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Report
 from simdist.program.step_pattern import StepPattern
@@ -81,11 +80,11 @@ class SingleMergeProgram(MixingProgram):
     async def step(self, worker: Worker, state: WorkerState, step: int) -> tuple[WorkerState, Report]:
         before, merges = state, self.settings.merges(step, self.job.steps)
         state, report = await self.train(worker, state, step)
-        if step % self.every == 0 and not merges:
+        if self.mixes(step) and not merges:
             state = await self.gossip(worker, state, step // self.every - 1)
         if self.job.evaluates(step):
             # Measured first, because a merge removes the drift.
-            report["replica_drift"] = await measure_replica_drift(worker, state.params)
-        if merges:
+            report["replica_drift"] = await self._measure_drift(worker, state)
+        if merges and state.params:
             state = await self.merge(worker, state)
         return await self.finish_step(worker, state, step, report, before)

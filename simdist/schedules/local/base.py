@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES
-from simdist.parallelism.replica_statistics import measure_replica_drift
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.base_program import ReplicaProgram
@@ -74,7 +73,7 @@ class LocalProgram(ReplicaProgram):
         state, report = await self.train(worker, state, step)
         if self.job.evaluates(step):
             # Measured first, because synchronization removes the drift.
-            report["replica_drift"] = await measure_replica_drift(worker, state.trained.params)
+            report["replica_drift"] = await self._measure_drift(worker, state)
         state = await self.synchronize(worker, state if prepare is None else await prepare(state), step)
         return await self.finish_step(worker, state, step, report, before)
 

@@ -76,7 +76,7 @@ class LookaheadProgram(ReplicaProgram):
         return LookaheadState(trained, list(trained.params))
 
     async def synchronize(self, worker: Worker, state: LookaheadState, step: int) -> LookaheadState:
-        if step % self.settings.every:
+        if step % self.settings.every or not state.slow:  # a frozen pipeline stage has no slow weights
             return state
         trained, slow = state
         size = sum(worker.ops.own_bytes(x) for x in slow)
