@@ -13,7 +13,7 @@ from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.local_step import charge_elementwise
 from simdist.parallelism.replica import WorkerState
-from simdist.parallelism.replica_statistics import average_models, measure_replica_drift
+from simdist.parallelism.replica_statistics import average_models
 from simdist.parallelism.weight_averaging import recompute_norm_statistics
 from simdist.program import MeshShape, Worker, together
 from simdist.program.program import Report
@@ -24,7 +24,7 @@ from simdist.schedules.decentralized.modest_sampling import Handover, Probe, Sam
 from simdist.schedules.event_stamps import EventStamps
 from simdist.schedules.federated.base import review_restarts
 from simdist.schedules.federated.messages import TensorChannel
-from simdist.schedules.local.base import PeerSchedule
+from simdist.schedules.local.base import PeerSchedule, find_peers
 from simdist.schedules.schedule import Conflicts, schedules
 
 #: Bytes of a ping, a reply or a notice of membership: three 32-bit integers.
@@ -154,7 +154,7 @@ class MoDeSTProgram(ReplicaProgram):
             trained, report = await self.replica.train(trainer.within("shards"), trained, step)
             report["present_replicas"] = len(trainers)
             if evaluates:
-                report["replica_drift"] = await measure_replica_drift(worker.among(trainers), trained.params)
+                report["replica_drift"] = await self._measure_drift(worker.among(trainers), trained)
         if step in self.plan.handovers:
             trained = await self._hand_over(worker, trained, self.plan.handovers[step])
         return await self.finish_step(worker, state._replace(trained=trained), step, report)
@@ -223,8 +223,7 @@ class MoDeSTProgram(ReplicaProgram):
         self, worker: Worker, senders: Sequence[int], receivers: Sequence[int]
     ) -> tuple[dict[int, int], dict[int, int]]:
         """Return the other workers that this one sends to and receives from, each by its replica."""
-        assert worker.index is not None
-        me, peers = worker.mesh.replicas.index, self.job.mesh.group("replicas", worker.index)
+        me, peers = find_peers(self.job, worker)
         targets = {i: peers[i] for i in receivers if i != me} if me in senders else {}
         return targets, {i: peers[i] for i in senders if i != me} if me in receivers else {}
 

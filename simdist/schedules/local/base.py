@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar
 
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import TRAINING_FEATURES
-from simdist.parallelism.replica_statistics import measure_replica_drift
 from simdist.program import Worker
 from simdist.program.program import Program, Report
 from simdist.schedules.base_program import ReplicaProgram
@@ -41,6 +40,12 @@ class PeerSchedule(Schedule):
         return job.restrict_to_replica()
 
 
+def find_peers(job: Job, worker: Worker) -> tuple[int, Sequence[int]]:
+    """Return the index of the worker's replica, and for each replica the worker that holds the same shard."""
+    assert worker.index is not None, "stacked workers send no point-to-point messages"
+    return job.mesh.place("replicas", worker.index), job.mesh.group("replicas", worker.index)
+
+
 class LocalProgram(ReplicaProgram):
     """Base class for programs whose step is a local training step followed by :meth:`synchronize`.
 
@@ -68,7 +73,7 @@ class LocalProgram(ReplicaProgram):
         state, report = await self.train(worker, state, step)
         if self.job.evaluates(step):
             # Measured first, because synchronization removes the drift.
-            report["replica_drift"] = await measure_replica_drift(worker, state.trained.params)
+            report["replica_drift"] = await self._measure_drift(worker, state)
         state = await self.synchronize(worker, state if prepare is None else await prepare(state), step)
         return await self.finish_step(worker, state, step, report, before)
 
