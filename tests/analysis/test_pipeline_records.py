@@ -8,7 +8,7 @@ import pytest
 from analysis.fidelity.pipelines.__main__ import ERRORS, RECORDS, Record, predict, tabulate
 from analysis.fidelity.published.__main__ import format_table
 
-PAGE = Path(__file__).parents[2] / "docs" / "fidelity.md"
+PAGE = Path(__file__).parents[2] / "analysis" / "fidelity" / "README.md"
 
 
 @pytest.mark.slow
