@@ -1,4 +1,4 @@
-"""The figures of docs/example_results.md, from the current scenarios: python -m analysis.gallery (some minutes)."""
+"""The figures of docs/example_results.md, from the current scenarios: python -m analysis.gallery (15 CPU minutes)."""
 
 from __future__ import annotations
 
