@@ -1,11 +1,11 @@
 """Benchmark emulation overhead against plain PyTorch loops and other tools (``make bench``).
 
-Writes all samples to ``results.json``, prints a table and draws the figures. Exits with status 1 if a case fails or
-misses its target. Keep the machine idle while it runs.
+Writes all samples to ``results.json``, and from them the tables and figure of ``docs/benchmarks.md``. Exits with status
+1 if a side fails or its losses disagree with its peer's. Keep the machine idle while it runs.
 
-    python -m analysis.benchmarks                      # all cases, about 90 minutes on 2 idle cores
+    python -m analysis.benchmarks                      # all cases, about an hour on 2 idle cores
     python -m analysis.benchmarks --only step_time     # rerun one case and keep the other results
-    python -m analysis.benchmarks --report             # table and figures from saved results
+    python -m analysis.benchmarks --report             # tables and figure from saved results
     python -m analysis.benchmarks --quick --out DIR    # smoke test at tiny sizes
     python -m analysis.benchmarks --make-flower        # first create Flower's environment (build/flower)
 """
@@ -18,6 +18,7 @@ import json
 import os
 import signal
 import sys
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +27,10 @@ from rich.console import Console
 from analysis.benchmarks.case import FULL, HERE, QUICK, Case, Size, all_cases
 from analysis.benchmarks.figures import draw
 from analysis.benchmarks.flower import make_environment
-from analysis.benchmarks.measuring import Sampler, SideFailed, machine, stamp
-from analysis.benchmarks.report import missed, print_table
+from analysis.benchmarks.measuring import Sampler, machine, stamp
+from analysis.benchmarks.report import PAGE, describe_hardware, fill_page, format_table, list_failures
 
 RESULTS = "results.json"
-#: Table width when the output is not a terminal.
-WIDTH = 110
 
 
 def parser() -> argparse.ArgumentParser:
@@ -39,9 +38,11 @@ def parser() -> argparse.ArgumentParser:
     found = argparse.ArgumentParser(prog="python -m analysis.benchmarks", description=(__doc__ or "").splitlines()[0])
     found.add_argument("--only", action="append", metavar="CASE", help="measure this case only (may be repeated)")
     found.add_argument("--quick", action="store_true", help="a smoke run with tiny sizes, into --out")
-    found.add_argument("--report", action="store_true", help="measure nothing; redraw what results.json holds")
-    found.add_argument("--out", type=Path, help=f"folder of results.json and figures (default: {HERE.name}/)")
-    found.add_argument("--rounds", type=int, help="samples of every side (default: as each case says)")
+    found.add_argument("--report", action="store_true", help="measure nothing; rewrite the page from results.json")
+    found.add_argument("--out", type=Path, help="another folder for results.json, the figure and a copy of the page")
+    found.add_argument(
+        "--rounds", type=int, help="samples of every side, slow ones included (default: 3, or 1 if slow)"
+    )
     found.add_argument("--make-flower", action="store_true", help="make Flower's environment first, if it is not there")
     found.add_argument("--flower", type=Path, metavar="PYTHON", help="the interpreter of an environment with Flower")
     found.add_argument("--list", action="store_true", help="name the cases and what they measure")
@@ -64,13 +65,18 @@ def chosen(size: Size, only: list[str] | None) -> dict[str, Case]:
 def entry_of(case: Case, sampler: Sampler, console: Console) -> dict[str, Any]:
     """Measure one case, or record why it was skipped or failed."""
     if case.missing is not None:
-        console.print(f"{case.name}: skipped: {case.missing}")
-        return {"says": case.says, "skipped": case.missing, **stamp()}
+        return {"skipped": case.missing}
     try:
         return sampler.measure(case)
-    except SideFailed as error:
-        console.print(f"{case.name}: failed: {error}", style="red", markup=False)
-        return {"says": case.says, "failed": str(error), **stamp()}
+    except Exception as error:  # A bug in one case must not end an unattended run.
+        console.print(traceback.format_exc(), style="red")
+        return {"failed": {"all sides": type(error).__name__}}
+
+
+def write_page(folder: Path, results: dict[str, Any]) -> None:
+    """Update the documentation page, or a copy of it if the results are not the repository's."""
+    target = PAGE if folder.resolve() == HERE.resolve() else folder / PAGE.name
+    target.write_text(fill_page(PAGE.read_text(encoding="utf-8"), results["cases"]), encoding="utf-8")
 
 
 def save(folder: Path, results: dict[str, Any]) -> None:
@@ -90,16 +96,16 @@ def main(arguments: list[str] | None = None) -> int:
     given = parser().parse_args(arguments)
     # also stops the running side
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    console = Console()
-    if not console.is_terminal:
-        console.width = WIDTH
+    console = Console(markup=False, highlight=False, soft_wrap=True)
+    if given.rounds is not None and given.rounds < 1:
+        sys.exit(f"--rounds: got {given.rounds}; expected at least 1")
     size = QUICK if given.quick else FULL
     if given.flower is not None:
         # Do not resolve symlinks: a virtual environment's interpreter links to the system's.
         size = dataclasses.replace(size, flower_python=given.flower.absolute())
     if given.list:
         for case in all_cases(size).values():
-            console.print(f"[bold]{case.name}[/bold]: {case.says}" + (f" ({case.missing})" if case.missing else ""))
+            console.print(f"{case.name}: {case.says}" + (f" ({case.missing})" if case.missing else ""))
         return 0
     if given.quick and given.out is None:
         sys.exit("--quick: got no --out; expected a folder for its results, as they are not worth keeping")
@@ -109,18 +115,29 @@ def main(arguments: list[str] | None = None) -> int:
         if before is None:
             sys.exit(f"--report: got {folder}, which has no {RESULTS}; expected a folder where something was measured")
         results = before
+        write_page(folder, results)
+        for name in results["cases"]:
+            print_case(results, name, console)
     else:
         if given.make_flower:
             make_environment(size.flower_python)
         folder.mkdir(parents=True, exist_ok=True)
         results = measure(given, size, folder, before, console)
-    print_table(results, console)
-    for path in draw(results, folder):
+    console.print(describe_hardware(results["cases"]))
+    if results["quick"]:
+        console.print("A smoke run (--quick): these numbers say nothing about speed.", style="yellow")
+    if path := draw(results, folder):
         console.print(f"Figure: {path}")
-    wrong = missed(results)
-    for line in wrong:
-        console.print(f"missed: {line}", style="red", markup=False)
-    return 1 if wrong else 0
+    failures = list_failures(results["cases"])
+    for line in failures:
+        console.print(f"failed: {line}", style="red")
+    return 1 if failures else 0
+
+
+def print_case(results: dict[str, Any], name: str, console: Console) -> None:
+    """Print a case's description and table."""
+    console.print(f"{name}: {results['cases'][name]['says']}", style="bold")
+    console.print(format_table(results["cases"], [name]), end="\n\n")
 
 
 def measure(
@@ -129,19 +146,19 @@ def measure(
     """Measure the selected cases and save after each. With --only, other cases keep their saved results."""
     cases = chosen(size, given.only)
     kept = before["cases"] if before is not None and given.only and before["quick"] == size.quick else {}
-    measured: dict[str, Any] = {}
-    sampler = Sampler(size.threads, lambda text: console.print(text, style="dim", markup=False))
+    order = list(all_cases(size))
+    # Read the revision once, because saving results changes the working tree.
+    origin = {**stamp(), "machine": machine()}
+    sampler = Sampler(size.threads, lambda text: console.print(text, style="dim"))
     for name, case in cases.items():
         if given.rounds is not None:
-            case = dataclasses.replace(case, rounds=given.rounds)
-        measured[name] = entry_of(case, sampler, console)
-        described = before["machine"] if before is not None and kept else machine()
-        if described != machine():  # The kept cases were measured elsewhere.
-            measured[name]["machine"] = machine()
-        # Keep the case order independent of the measurement order.
-        merged = {name: (kept | measured)[name] for name in all_cases(size) if name in kept | measured}
-        results = {"quick": size.quick, "machine": described, "cases": merged}
+            sides = tuple(dataclasses.replace(side, once=False) for side in case.sides)
+            case = dataclasses.replace(case, rounds=given.rounds, sides=sides)
+        kept[name] = {"says": case.says, **origin, **entry_of(case, sampler, console)}
+        results = {"quick": size.quick, "cases": {known: kept[known] for known in order if known in kept}}
         save(folder, results)
+        write_page(folder, results)
+        print_case(results, name, console)
     return results
 
 

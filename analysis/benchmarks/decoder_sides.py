@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from analysis.benchmarks.case import HERE, Side, Size, side_command
+from analysis.benchmarks.case import HERE, WARM_UP, Side, Size, side_command
 
 SCENARIO = HERE / "sides" / "decoder.py"
 
@@ -13,6 +13,11 @@ SCENARIO = HERE / "sides" / "decoder.py"
 def low_rank(size: Size) -> int:
     """Return the rank used by low-rank optimizers, a quarter of the model width."""
     return size.width // 4
+
+
+def orth_dion(size: Size) -> dict[str, Any]:
+    """Return the settings that select the Orth-Dion of the plain loop."""
+    return {"optimizer.name": "orth_dion", "optimizer.lr": "1e-3", "optimizer.rank": low_rank(size)}
 
 
 def heads(size: Size) -> int:
@@ -53,6 +58,20 @@ def plain(
     )
 
 
+def torch_peers(size: Size, workers: int) -> tuple[Side, ...]:
+    """Return PyTorch's own ways to run several workers on one machine, which are slow enough to run only once."""
+    steps = min(size.steps, WARM_UP + 3)
+    shape = ("--model", model(size), "--workers", workers, "--batch", size.batch, "--steps", steps)
+    gloo, says = side_command("gloo_workers", *shape), f"{workers} processes of one thread, AdamW"
+    return (
+        Side("gloo DDP", (*gloo, "--method=ddp"), says, threads=1, once=True),
+        Side("gloo FSDP2", (*gloo, "--method=fsdp2"), says, threads=1, once=True),
+        Side(
+            "LocalTensorMode", side_command("local_tensor", *shape), "one process, FSDP on DTensors, AdamW", once=True
+        ),
+    )
+
+
 def emulated(
     size: Size,
     name: str,
@@ -62,11 +81,14 @@ def emulated(
     steps: int,
     changes: Mapping[str, Any] | None = None,
     threads: int | None = None,
+    untimed: int = 1,
 ) -> Side:
     """Return the simdist side: a complete run, with FSDP unless ``changes`` overrides it.
 
     Args:
         threads: torch threads per process; defaults to ``Size.threads``.
+        untimed: extra steps at the end, whose times include validation. An event-driven run needs two, because it
+            records a step once the next one is computed.
     """
     settings = {
         "workload.width": size.width,
@@ -78,14 +100,13 @@ def emulated(
         "mesh.shards": workers,
         "engine.name": engine,
         "engine.threads": threads or size.threads,
-        # the last step also validates, and is left out
-        "steps": steps + 1,
+        "steps": steps + untimed,
         **(changes or {}),
     }
     sets = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
     return Side(
         name,
-        side_command("emulated", SCENARIO, "{scratch}", *sets),
-        f"simdist run, engine {engine}, {threads or size.threads} threads a process; pricing, ledger, tables included",
+        side_command("emulated", SCENARIO, "{scratch}", f"--untimed={untimed}", *sets),
+        f"simdist run, engine {engine}, {threads or size.threads} threads a process; clock, ledger, tables included",
         threads=threads,
     )

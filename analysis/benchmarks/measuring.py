@@ -8,12 +8,11 @@ import platform
 import resource
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime, timezone
 from importlib import metadata
@@ -23,13 +22,22 @@ from typing import Any
 from analysis.benchmarks.case import ROOT, Case, Question, Round, Sample, Side
 from simdist.errors import DISTRIBUTION
 
-PACKAGES = (DISTRIBUTION, "torch", "numpy", "numba", "ray", "pyarrow")
+PACKAGES = (DISTRIBUTION, "torch", "numpy", "numba", "ray", "pyarrow", "pandas")
 #: Environment variable that holds a side's launch time on the system-wide clock.
 STARTED = "BENCHMARK_STARTED"
 
 
 class SideFailed(Exception):
-    """Raised when a side fails or its losses disagree with those of the other sides."""
+    """Raised when a side fails or its losses disagree with those of its peer.
+
+    Args:
+        reason: a summary without paths, which is stored in the results.
+        output: the command and its output, which are only printed.
+    """
+
+    def __init__(self, reason: str, output: str) -> None:
+        super().__init__(f"{reason}\n{output}")
+        self.reason = reason
 
 
 class Sampler:
@@ -43,50 +51,48 @@ class Sampler:
     def __init__(self, threads: int, tell: Callable[[str], None]) -> None:
         self._threads = threads
         self._tell = tell
-        self._tuned: dict[tuple[Path, tuple[str, ...]], tuple[str, ...]] = {}
+        self._tuned: dict[tuple[str, ...], tuple[str, ...]] = {}
 
     def measure(self, case: Case) -> dict[str, Any]:
         """Measure a case and return its entry of ``results.json``.
 
-        Raises:
-            SideFailed: when a side fails, or sides that should agree do not.
+        A side that fails is listed under ``failed`` and loses its samples. The other sides continue.
         """
         load, began = os.getloadavg(), time.monotonic()
-        sides = [self._tune(side, case.limit_seconds) for side in case.sides]
-        rounds: list[Round] = []
-        for number in range(1, case.rounds + 1):
-            found: dict[str, Sample] = {}
-            for side, argv in sides:
-                if side.once and rounds:
-                    found[side.name] = rounds[0][side.name]
+        rounds: list[dict[str, Sample]] = [{} for _ in range(case.rounds)]
+        described: dict[str, Any] = {}
+        failed: dict[str, str] = {}
+        for number, found in enumerate(rounds, 1):
+            for side in case.sides:
+                if side.name in failed or (side.once and number > 1):
                     continue
                 self._tell(f"{case.name}, round {number} of {case.rounds}: {side.name}")
-                found[side.name] = self._sample(side, argv, case.limit_seconds)
-            check_agreement(case, found)
-            rounds.append(found)
+                try:
+                    argv = self._tune(side, case.limit_seconds)
+                    described[side.name] = {"says": side.says, "argv": [word.replace(f"{ROOT}/", "") for word in argv]}
+                    found[side.name] = self._sample(side, argv, case.limit_seconds)
+                    check_agreement(case, found)
+                except SideFailed as error:
+                    self._tell(f"{side.name} failed: {error}")
+                    failed[side.name] = error.reason
+                    for samples in rounds:
+                        samples.pop(side.name, None)
         return {
-            "says": case.says,
-            "sides": {
-                side.name: {"says": side.says, "argv": [word.replace(f"{ROOT}/", "") for word in argv]}
-                for side, argv in sides
-            },
+            "sides": described,
+            "failed": failed,
             "findings": [answered(question, rounds) for question in case.questions],
             "rounds": rounds,
-            "details": dict(case.details),
-            **stamp(),
             "seconds": round(time.monotonic() - began, 1),
             "load_average_before": load,
             "load_average_after": os.getloadavg(),
         }
 
-    def _tune(self, side: Side, limit: float) -> tuple[Side, tuple[str, ...]]:
+    def _tune(self, side: Side, limit: float) -> tuple[str, ...]:
         if side.tuned is None:
-            return side, side.argv
-        key = side.source(), side.tuned
-        if key not in self._tuned:
-            self._tell(f"preparing {side.name}")
-            self._tuned[key] = tuple(self._sample(replace(side, reports=True), side.tuned, limit)["arguments"])
-        return side, (*side.argv, *self._tuned[key])
+            return side.argv
+        if side.tuned not in self._tuned:
+            self._tuned[side.tuned] = tuple(self._sample(replace(side, reports=True), side.tuned, limit)["arguments"])
+        return (*side.argv, *self._tuned[side.tuned])
 
     def _sample(self, side: Side, argv: tuple[str, ...], limit: float) -> Sample:
         threads = side.threads or self._threads
@@ -96,11 +102,11 @@ class Sampler:
                 return [str(python), *(word.replace("{scratch}", scratch) for word in words)]
 
             if side.before is not None:
-                run(command(sys.executable, side.before), threads, limit, reports=False, cwd=side.source())
-            return run(command(side.python or sys.executable, argv), threads, limit, side.reports, side.source())
+                run(command(sys.executable, side.before), threads, limit, reports=False)
+            return run(command(side.python or sys.executable, argv), threads, limit, side.reports)
 
 
-def run(command: list[str], threads: int, limit: float, reports: bool, cwd: Path = ROOT) -> Sample:
+def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample:
     """Run one command and return what it printed as JSON, with its wall and CPU seconds.
 
     Raises:
@@ -116,7 +122,7 @@ def run(command: list[str], threads: int, limit: float, reports: bool, cwd: Path
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        cwd=cwd,
+        cwd=ROOT,
         env=environment,
         start_new_session=True,
     ) as process:
@@ -124,53 +130,51 @@ def run(command: list[str], threads: int, limit: float, reports: bool, cwd: Path
             out, err = process.communicate(timeout=limit)
         except BaseException as error:
             os.killpg(process.pid, signal.SIGKILL)
-            process.communicate()
+            process.wait()  # Not communicate(): a descendant in another session may keep the pipes open.
             if isinstance(error, subprocess.TimeoutExpired):
-                raise SideFailed(f"{' '.join(command)}: not done within {limit:g} s") from None
+                raise SideFailed(f"not done within {limit:g} s", " ".join(command)) from None
             raise
     wall, after = time.monotonic() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
     if process.returncode:
-        raise SideFailed(f"{' '.join(command)}: exit status {process.returncode}\n{err[-3000:]}")
+        raise SideFailed(f"exit status {process.returncode}", f"{' '.join(command)}\n{err[-3000:]}")
     said: dict[str, Any] = {}
     if reports:
         try:
             said = json.loads(out.strip().splitlines()[-1])
         except (IndexError, ValueError) as error:
-            raise SideFailed(f"{' '.join(command)}: its last line is no JSON:\n{out[-3000:]}{err[-3000:]}") from error
+            raise SideFailed("printed no JSON", f"{' '.join(command)}\n{out[-3000:]}{err[-3000:]}") from error
     cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     return {**said, "wall_seconds": wall, "cpu_seconds": cpu}
 
 
 def check_agreement(case: Case, found: Round) -> None:
-    """Check that sides that should do the same work report the same losses.
+    """Check that the sides sampled so far report the same losses, if they should do the same work.
 
     Raises:
         SideFailed: if the losses differ.
     """
     for first, *others in case.agree:
         for other in others:
-            pairs = list(zip(found[first]["losses"], found[other]["losses"], strict=False))
-            worst = max(abs(a - b) / abs(a) for a, b in pairs)
-            if not worst <= case.tolerance:
-                raise SideFailed(
-                    f"case {case.name}: the losses of {first!r} and {other!r} differ by {worst:.2g} (allowed: "
-                    f"{case.tolerance:g}), so they did not do the same work: {pairs}"
-                )
+            if first in found and other in found:
+                pairs = list(zip(found[first]["losses"], found[other]["losses"], strict=False))
+                if not pairs or not all(abs(a - b) <= case.tolerance * abs(a) for a, b in pairs):
+                    reason = f"the losses of {first!r} and {other!r} differ by more than {case.tolerance:g}"
+                    raise SideFailed(reason, str(pairs))
 
 
-def answered(question: Question, rounds: Iterable[Round]) -> dict[str, Any]:
-    """Evaluate a metric for every round and report whether it meets its target (None if it has none)."""
-    values = [question.of(found) for found in rounds]
-    median = statistics.median(values)
-    return {
-        "what": question.what,
-        "unit": question.unit,
-        "values": values,
-        "median": median,
-        "limit": question.limit,
-        "met": None if question.limit is None else median <= question.limit,
-        "note": question.note,
+def answered(question: Question, rounds: Sequence[Round]) -> dict[str, Any]:
+    """Return a question's values and ratios for each round in which both the side and its peer ran."""
+    side, peer = question.side, question.peer
+    shared = [found for found in rounds if side in found and (peer is None or peer in found)]
+    metrics = {
+        metric.name: {
+            "unit": metric.unit,
+            "values": [metric.read(found[side]) for found in shared],
+            "ratios": [metric.read(found[side]) / metric.read(found[peer]) for found in shared] if peer else [],
+        }
+        for metric in question.metrics
     }
+    return {"what": question.what, "side": side, "peer": peer, "point": question.point, "metrics": metrics}
 
 
 def stamp() -> dict[str, Any]:

@@ -1,77 +1,86 @@
-"""Print benchmark results in the terminal."""
+"""Format benchmark results as Markdown, for the terminal and for ``docs/benchmarks.md``."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+import textwrap
+from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import Any
 
-from rich import box
-from rich.console import Console
-from rich.table import Table
+from analysis.benchmarks.case import ROOT
+
+PAGE = ROOT / "docs" / "benchmarks.md"
+#: A generated part of the page. Its marker names the cases of one table, or the hardware.
+BLOCK = re.compile(r"(<!-- results: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def show(value: float, unit: str) -> str:
-    """Format a number with its unit.
+def format_number(value: float) -> str:
+    """Round to two significant digits, but keep all digits before the point."""
+    return f"{value:,.0f}" if value >= 9.95 else f"{value:#.2g}"
 
-    >>> show(1.234, "x"), show(0.05, "%"), show(1.5e9, "B"), show(2.0, "s"), show(0.004, "s")
-    ('1.23 x', '5.0 %', '1500 MB', '2.00 s', '4.0 ms')
-    """
-    if unit == "%":
-        return f"{100 * value:.1f} %"
+
+def format_value(value: float, unit: str) -> str:
+    """Format seconds or bytes."""
     if unit == "B":
-        return f"{value / 1e6:.0f} MB"
-    if unit == "s":
-        return f"{value:.2f} s" if abs(value) >= 0.1 else f"{1000 * value:.1f} ms"
-    return f"{value:.2f} x"
+        return f"{format_number(value / 1e9)} GB"
+    scale, name = (1, "s") if abs(value) >= 0.1 else (1e3, "ms") if abs(value) >= 1e-3 else (1e6, "µs")
+    return f"{format_number(value * scale)} {name}"
 
 
-def verdict(finding: Mapping[str, Any]) -> str:
-    """Return a label that shows whether a target is met."""
-    return {None: "", True: "yes", False: "NO"}[finding["met"]]
+def format_cell(metric: Mapping[str, Any]) -> str:
+    """Format the median ratio with its range and the median value, or the value with its range if there is no peer."""
+    values, ratios, unit = metric["values"], metric["ratios"], metric["unit"]
+    if not values:
+        return "failed"
+    shown = [format_number(x) for x in sorted(ratios)] or [format_value(x, unit) for x in sorted(values)]
+    spread = f" ({shown[0]} to {shown[-1]})" if shown[0] != shown[-1] else ""
+    value = format_value(median(values), unit)
+    return f"**{format_number(median(ratios))}x**{spread}, {value}" if ratios else value + spread
 
 
-def case_table(name: str, entry: Mapping[str, Any]) -> Table:
-    """Build the results table for one case."""
-    found = Table(title=f"{name}: {entry['says']}", box=box.SIMPLE_HEAD, title_justify="left", title_style="bold")
-    found.add_column("measured (median over rounds)", ratio=1)
-    for column in ("", "least to most", "target", "met?"):
-        found.add_column(column, justify="right", no_wrap=True)
-    for finding in entry["findings"]:
-        low, high = min(finding["values"]), max(finding["values"])
-        unit, limit = finding["unit"], finding["limit"]
-        found.add_row(
-            finding["what"] + (f" ({finding['note']})" if finding["note"] else ""),
-            show(finding["median"], unit),
-            f"{show(low, unit)} to {show(high, unit)}",
-            "" if limit is None else f"<= {show(limit, unit)}",
-            verdict(finding),
+def format_table(cases: Mapping[str, Any], names: Sequence[str]) -> str:
+    """Return one table for the named cases, followed by a note on each that has no results."""
+    findings = [finding for name in names for finding in cases.get(name, {}).get("findings", ())]
+    columns = list(dict.fromkeys(column for finding in findings for column in finding["metrics"]))
+    rows = [["Setup", *columns, "Rounds"], ["---", *["---:"] * (len(columns) + 1)]]
+    for finding in findings:
+        metrics = finding["metrics"]
+        cells = [format_cell(metrics[column]) if column in metrics else "" for column in columns]
+        rows.append([finding["what"], *cells, str(max(len(metric["values"]) for metric in metrics.values()))])
+    parts = ["\n".join(f"| {' | '.join(row)} |" for row in rows)] if findings else []
+    for name in names:
+        entry = cases.get(name, {"skipped": "has not run"})
+        if "findings" not in entry:
+            parts.append(f"Not measured: `{name}` {entry.get('skipped', 'failed')}.")
+    return "\n\n".join(parts)
+
+
+def describe_hardware(cases: Mapping[str, Any]) -> str:
+    """Describe when and where the cases were measured, naming them if that differs."""
+    groups: dict[str, list[str]] = {}
+    for name, entry in cases.items():
+        machine = entry["machine"]
+        description = (
+            f"Measured on {entry['date'][:10]} with {machine['cpus']} CPUs ({machine['processor']}), "
+            f"{machine['memory_bytes'] / 1e9:.0f} GB of memory, Python {machine['python']} and "
+            f"torch {machine['versions']['torch']}"
         )
-    found.expand = True
-    return found
+        groups.setdefault(description, []).append(f"`{name}`")
+    lines = [f"{text}: {', '.join(names)}." if len(groups) > 1 else f"{text}." for text, names in groups.items()]
+    return textwrap.fill(" ".join(lines), 120, break_on_hyphens=False)
 
 
-def print_table(results: Mapping[str, Any], console: Console) -> None:
-    """Print the results, the machine description and any notes."""
-    for name, entry in results["cases"].items():
-        if "findings" in entry:
-            console.print(case_table(name, entry))
-        else:
-            why = f"skipped: {entry['skipped']}" if "skipped" in entry else f"FAILED: {entry['failed']}"
-            console.print(f"{name}: {why}\n", markup=False)
-    machine = results["machine"]
-    memory = machine["memory_bytes"] / 2**30
-    versions = ", ".join(f"{name} {version}" for name, version in machine["versions"].items())
-    console.print(f"{machine['processor']}, {machine['cpus']} CPUs, {memory:.0f} GiB; {versions}")
-    if results["quick"]:
-        console.print("A smoke run (--quick): these numbers say nothing about speed.", style="yellow")
+def fill_page(page: str, cases: Mapping[str, Any]) -> str:
+    """Return the page with the text between its markers rewritten from the results."""
+
+    def fill(block: re.Match[str]) -> str:
+        text = describe_hardware(cases) if block[2] == "hardware" else format_table(cases, block[2].split())
+        return f"{block[1]}\n{text}\n\n{block[3]}"
+
+    return BLOCK.sub(fill, page)
 
 
-def missed(results: Mapping[str, Any]) -> list[str]:
-    """List failed cases and missed targets. Smoke tests ignore targets."""
-    wrong = []
-    for name, entry in results["cases"].items():
-        if "failed" in entry:
-            wrong.append(f"{name}: {entry['failed']}")
-        findings = () if results["quick"] else entry.get("findings", ())
-        wrong += [f"{name}: {finding['what']}" for finding in findings if finding["met"] is False]
-    return wrong
+def list_failures(cases: Mapping[str, Any]) -> list[str]:
+    """Return a line for each side that failed or whose losses disagreed."""
+    return [f"{name}, {side}: {why}" for name, entry in cases.items() for side, why in entry.get("failed", {}).items()]

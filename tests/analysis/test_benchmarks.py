@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -21,19 +22,20 @@ from analysis.benchmarks.__main__ import main
 from analysis.benchmarks.case import (
     FULL,
     HERE,
+    MEMORY,
     QUICK,
     ROOT,
+    STEP,
     Case,
     Question,
     Sample,
     Side,
     all_cases,
     one_time_seconds,
-    step_ratio,
     step_seconds,
 )
-from analysis.benchmarks.cases import error_feedback, gpu
-from analysis.benchmarks.report import missed
+from analysis.benchmarks.cases import gpu, scaling
+from analysis.benchmarks.report import BLOCK, PAGE, describe_hardware, fill_page, format_cell
 from analysis.benchmarks.sides import federated_data
 from analysis.benchmarks.sides.dense_orth_dion import DenseOrthDion
 from analysis.benchmarks.sides.plain_loop import backward, leaves_of
@@ -45,7 +47,6 @@ from simdist.scenario.loading import load_scenario
 from tests.warm_python import WarmPython
 
 SILENT = measuring.Sampler(1, lambda text: None)
-SIDES = {"own": 1.2, "base": 1.0}
 TINY = ("workload.width=16", "workload.depth=1", "workload.heads=2", "workload.context=8", "workload.batch=1")
 
 
@@ -81,7 +82,7 @@ def test_sides_are_measured_in_turns_in_fresh_processes(tmp_path: Path) -> None:
 def test_a_slow_side_is_sampled_in_the_first_round_only() -> None:
     code = "import json, os; print(json.dumps({'process': os.getpid()}))"
     first, second = SILENT.measure(a_case(script("slow", code, once=True), script("fast", code)))["rounds"]
-    assert first["slow"] == second["slow"]
+    assert (set(first), set(second)) == ({"slow", "fast"}, {"fast"})
     assert first["fast"]["process"] != second["fast"]["process"]
 
 
@@ -89,31 +90,26 @@ def test_ratios_pair_samples_by_round() -> None:
     """A moment that slows both sides down leaves the ratio alone."""
     slow = {"step_seconds": [0, 0, 8.0]}, {"step_seconds": [0, 0, 4.0]}
     fast = {"step_seconds": [0, 0, 2.0]}, {"step_seconds": [0, 0, 1.0]}
-    question = Question("?", step_ratio("a", "b"), "x", 1.5)
-    rounds = [dict(zip("ab", pair, strict=True)) for pair in (slow, fast, fast)]
-    finding = measuring.answered(question, rounds)
-    assert finding["values"] == [2.0, 2.0, 2.0]
-    assert finding["met"] is False
-    assert measuring.answered(Question("?", step_ratio("b", "a"), "x", 0.5), rounds)["met"] is True
+    rounds = [dict(zip("ab", pair, strict=True)) for pair in (slow, fast)]
+    finding = measuring.answered(Question("?", "a", "b", (STEP,)), [*rounds, {"a": fast[0]}, {"b": fast[1]}])
+    assert finding["metrics"] == {"Step": {"unit": "s", "values": [8.0, 2.0], "ratios": [2.0, 2.0]}}
 
 
-def test_sides_with_different_losses_fail() -> None:
-    sides = [script(name, said(losses=[5.0, loss])) for name, loss in (("a", 4.0), ("b", 4.001), ("c", 4.1))]
-    SILENT.measure(a_case(*sides, agree=(("a", "b"),)))
-    with pytest.raises(measuring.SideFailed, match="'a' and 'c' differ by"):
-        SILENT.measure(a_case(*sides, agree=(("a", "b", "c"),)))
+@pytest.mark.parametrize("losses", [[5.0, 4.1], [5.0, float("nan")], []])
+def test_side_with_different_losses_fails(losses: list[float]) -> None:
+    sides = [script(name, said(losses=own)) for name, own in (("a", [5.0, 4.0]), ("b", losses), ("c", [5.0, 4.001]))]
+    found = SILENT.measure(a_case(*sides, agree=(("a", "b", "c"),), rounds=1))
+    assert list(found["failed"]) == ["b"]
+    assert list(found["rounds"][0]) == ["a", "c"]
 
 
-def test_sides_with_nan_losses_fail() -> None:
-    sides = [script(name, said(losses=[float("nan")])) for name in "ab"]
-    with pytest.raises(measuring.SideFailed, match="same work"):
-        SILENT.measure(a_case(*sides, agree=(("a", "b"),)))
-
-
-@pytest.mark.parametrize(("code", "says"), [("raise SystemExit('broken')", "broken"), ("print('no')", "no JSON")])
-def test_failed_side_reports_its_output(code: str, says: str) -> None:
-    with pytest.raises(measuring.SideFailed, match=says):
-        SILENT.measure(a_case(script("a", code)))
+@pytest.mark.parametrize(("call", "reason"), [("sys.exit", "exit status 1"), ("print", "no JSON")])
+def test_output_of_a_failed_side_is_printed_but_not_stored(call: str, reason: str) -> None:
+    printed: list[str] = []
+    found = measuring.Sampler(1, printed.append).measure(a_case(script("a", f"import os, sys; {call}(os.getcwd())")))
+    assert printed[-1].splitlines()[-1] == str(ROOT)
+    assert reason in found["failed"]["a"]
+    assert "/" not in json.dumps(found)
 
 
 @pytest.mark.slow
@@ -167,15 +163,6 @@ def test_tuning_runs_once_and_passes_its_arguments(tmp_path: Path) -> None:
     assert log.read_text() == "x"
 
 
-def test_a_side_runs_and_is_prepared_in_its_own_source_tree(tmp_path: Path) -> None:
-    choice = ("-c", "import os, json; print(json.dumps({'arguments': [os.getcwd()]}))")
-    code = "import os, sys, json; print(json.dumps({'folders': [sys.argv[1], os.getcwd()]}))"
-    sides = script("here", code, tuned=choice), script("there", code, tuned=choice, source=lambda: tmp_path)
-    [found] = SILENT.measure(a_case(*sides, rounds=1))["rounds"]
-    assert found["here"]["folders"] == [str(HERE.parents[1])] * 2
-    assert found["there"]["folders"] == [str(tmp_path)] * 2
-
-
 def test_sides_of_a_case_are_unique_and_described() -> None:
     for size in (FULL, QUICK):
         for case in all_cases(size).values():
@@ -183,6 +170,37 @@ def test_sides_of_a_case_are_unique_and_described() -> None:
             assert len(names) == len(set(names))
             assert all(side.says for side in case.sides)
             assert {name for group in case.agree for name in group} <= set(names)
+            assert {name for row in case.questions for name in (row.side, row.peer) if name} == set(names)
+
+
+def test_no_command_is_measured_twice() -> None:
+    commands = [side.argv for case in all_cases(FULL).values() for side in case.sides]
+    assert len(commands) == len(set(commands))
+
+
+def test_page_shows_the_saved_results_of_every_case() -> None:
+    """Run ``python -m analysis.benchmarks --report`` to update the page."""
+    page, saved = PAGE.read_text("utf-8"), (HERE / "results.json").read_text("utf-8")
+    results, cases = json.loads(saved), all_cases(FULL)
+    assert page == fill_page(page, results["cases"])
+    assert sorted(name for block in BLOCK.finditer(page) for name in block[2].split()) == sorted([*cases, "hardware"])
+    assert results["cases"].keys() <= cases.keys()
+    assert not results["quick"]
+    assert re.findall(r'["= ]/\w+/', saved) == []
+
+
+@pytest.mark.parametrize(
+    ("unit", "values", "ratios", "cell"),
+    [
+        ("s", [3.0, 1.0, 2.0], [1.0, 9.96, 0.5], "**1.0x** (0.50 to 10), 2.0 s"),
+        ("s", [7e-6], [0.0048], "**0.0048x**, 7.0 µs"),
+        ("B", [1.5e9, 1.5e9], [2.0, 2.01], "**2.0x**, 1.5 GB"),
+        ("s", [0.03, 123.0, 4.0], [], "4.0 s (30 ms to 123 s)"),
+        ("s", [], [], "failed"),
+    ],
+)
+def test_cell_shows_median_and_range(unit: str, values: list[float], ratios: list[float], cell: str) -> None:
+    assert format_cell({"unit": unit, "values": values, "ratios": ratios}) == cell
 
 
 def test_unavailable_case_has_a_reason() -> None:
@@ -235,10 +253,10 @@ def test_the_plain_orth_dion_trains_as_the_emulated_one() -> None:
         torch.testing.assert_close(x.detach(), emulated[name], atol=2e-5, rtol=1e-3)
 
 
-@pytest.mark.parametrize("method", ["HSDP, Orth-Dion", "HSDP, top-k with error feedback"])
+@pytest.mark.parametrize("method", ["Orth-Dion", "top-k"])
 def test_state_bytes_equal_the_closed_form(method: str) -> None:
-    case = error_feedback.case(QUICK)
-    argv = next(side.argv for side in case.sides if side.name == method)
+    sides = scaling.error_feedback_sides(QUICK)
+    argv, expected = next((side.argv, size) for side, size in sides.items() if method in side.name)
     sets = [argv[place + 1] for place, word in enumerate(argv) if word == "--set"]
     scenario = load_scenario(str(HERE / "sides" / "decoder.py"), sets)
     engine = build_engine(scenario, build_job(scenario, build_task(scenario)))
@@ -246,38 +264,47 @@ def test_state_bytes_equal_the_closed_form(method: str) -> None:
     with engine:
         list(engine.steps(1, 1))
         held = sum(x.numel() * x.element_size() for state in engine.states for x in iter_tensors(state) if x.ndim)
-    assert held == case.details["state_bytes"][method]
+    assert held == expected
+
+
+def timed_case(point: tuple[str, int] | None = None) -> Case:
+    """Return a case whose slow side reports 1.5 times the step time of its peer."""
+    own, base = (said(step_seconds=[9.0, 9.0, seconds], peak_rss_bytes=10**9) for seconds in (3.0, 2.0))
+    question = Question("Own", "own", "base", (STEP, MEMORY), point)
+    return a_case(script("own", own, once=True), script("base", base), questions=(question,))
 
 
 @pytest.mark.slow
-def test_report_option_evaluates_saved_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    sample = {"step_seconds": [9.0, 9.0, 2.0], "peak_rss_bytes": 10**9}
-    rounds = [{"own": sample, "base": {**sample, "step_seconds": [9.0, 9.0, 1.0]}}]
-    question = Question("own over base", step_ratio("own", "base"), "x", 1.5)
-    entry = {
-        "says": "a test's",
-        "rounds": rounds,
-        "findings": [measuring.answered(question, rounds)],
-        "details": {"overhead": [["own", 4, "own", "base"]]},
-    }
-    results = {
-        "quick": False,
-        "machine": measuring.machine(),
-        "cases": {"some": entry, "none": {"says": "", "skipped": "why"}},
-    }
-    (tmp_path / "results.json").write_text(json.dumps(results))
-    assert main(["--report", "--out", str(tmp_path)]) == 1
-    shown = capsys.readouterr().out
-    assert all(word in shown for word in ("2.00 x", "<= 1.50 x", "NO", "none: skipped: why"))
+def test_report_option_writes_page_and_figure_from_saved_results(tmp_path: Path) -> None:
+    origin = {"says": "", "machine": measuring.machine(), **measuring.stamp()}
+    cases = {"step_time": origin | SILENT.measure(timed_case(("own", 4))), "gpu": origin | {"skipped": "needs one"}}
+    benchmarks.save(tmp_path, {"quick": False, "cases": cases})
+    assert main(["--report", "--out", str(tmp_path)]) == 0
+    page = (tmp_path / PAGE.name).read_text("utf-8")
+    assert "| Own | **1.5x**, 3.0 s | **1.0x**, 1.0 GB | 1 |" in page
+    assert "`gpu` needs one" in page
     assert (tmp_path / "overhead.png").stat().st_size > 5000
-    assert missed(results) == ["some: own over base"]
-    assert missed({**results, "quick": True}) == []
+
+
+def test_full_run_saves_each_case_and_continues_after_failures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    benchmarks.save(tmp_path, {"quick": False, "cases": {"stale": {}, "last": {}}})
+    cases = {
+        "exits": replace(timed_case(), sides=(script("own", "raise SystemExit(1)"),)),
+        "lacks_metric": replace(timed_case(), sides=(script("own", said()), script("base", said()))),
+        "last": a_case(script("reads", f"import json; print(json.dumps(json.load(open('{tmp_path}/results.json'))))")),
+    }
+    monkeypatch.setattr(benchmarks, "all_cases", lambda size: cases)
+    assert main(["--out", str(tmp_path)]) == 1
+    saved = json.loads((tmp_path / "results.json").read_text())["cases"]
+    assert {name: bool(entry["failed"]) for name, entry in saved.items()} == {name: name != "last" for name in cases}
+    assert list(saved["last"]["rounds"][0]["reads"]["cases"]) == ["exits", "lacks_metric"]
 
 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
         (["--quick"], "--out"),
+        (["--rounds", "0"], "--rounds"),
         (["--only", "nonsense"], "step_time"),
         (["--report", "--out", "/nowhere"], "results.json"),
     ],
@@ -291,22 +318,15 @@ def test_invalid_arguments_exit_with_a_message(arguments: list[str], says: str) 
 def test_only_option_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With sides that do nothing; the real ones run in the test below."""
     other = {**measuring.machine(), "processor": "another"}
-    (tmp_path / "results.json").write_text(
-        json.dumps({"quick": True, "machine": other, "cases": {"gpu": {"says": "", "skipped": "of before"}}})
-    )
-    sides = [script(name, said(step_seconds=[9.0, 9.0, time], peak_rss_bytes=10**9)) for name, time in SIDES.items()]
-    question = Question("own over base", step_ratio("own", "base"), "x", 1.5)
-    case = a_case(*sides, questions=(question,), details={"overhead": [["own", 4, "own", "base"]]})
-    monkeypatch.setattr(benchmarks, "all_cases", lambda size: {"some": case, "gpu": case})
-    assert main(["--quick", "--rounds", "1", "--out", str(tmp_path), "--only", "some"]) == 0
-    results = json.loads((tmp_path / "results.json").read_text())
-    assert results["cases"]["gpu"]["skipped"] == "of before"
-    entry = results["cases"]["some"]
-    assert len(entry["rounds"]) == 1
-    assert [finding["median"] for finding in entry["findings"]] == [1.2]
-    assert entry["date"]
-    assert (results["machine"], entry["machine"]) == (other, measuring.machine())
-    assert (tmp_path / "overhead.png").exists()
+    kept = {"says": "", "skipped": "of before", "machine": other, **measuring.stamp()}
+    benchmarks.save(tmp_path, {"quick": True, "cases": {"gpu": kept}})
+    monkeypatch.setattr(benchmarks, "all_cases", lambda size: {"some": timed_case(), "gpu": timed_case()})
+    assert main(["--quick", "--rounds", "3", "--out", str(tmp_path), "--only", "some"]) == 0
+    cases = json.loads((tmp_path / "results.json").read_text())["cases"]
+    assert cases["gpu"] == kept
+    assert cases["some"]["findings"][0]["metrics"]["Step"]["ratios"] == [1.5] * 3
+    assert cases["some"]["machine"] == measuring.machine()
+    assert re.search("`some`.*another.*`gpu`", describe_hardware(cases), re.DOTALL)
 
 
 @pytest.fixture
@@ -314,12 +334,13 @@ def forked_sides(warm_python: WarmPython, monkeypatch: pytest.MonkeyPatch) -> No
     """Fork the sides from a warm interpreter. At smoke-test sizes, imports would take most of their time."""
     run_fresh = measuring.run
 
-    def run(command: list[str], threads: int, limit: float, reports: bool, cwd: Path = ROOT) -> Sample:
-        if (command[:2], threads, cwd) != ([sys.executable, "-m"], 1, ROOT):
-            return run_fresh(command, threads, limit, reports, cwd)
+    def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample:
+        if (command[:2], threads) != ([sys.executable, "-m"], 1):
+            return run_fresh(command, threads, limit, reports)
         began = time.monotonic()
-        done = warm_python.run(*command[1:], cwd=cwd, env={**os.environ, measuring.STARTED: repr(began)})
-        assert done.returncode == 0, (command, done.stderr)
+        done = warm_python.run(*command[1:], cwd=ROOT, env={**os.environ, measuring.STARTED: repr(began)})
+        if done.returncode:
+            raise measuring.SideFailed(f"exit status {done.returncode}", done.stderr)
         seconds = dict.fromkeys(("wall_seconds", "cpu_seconds"), time.monotonic() - began)
         return {**(json.loads(done.stdout.strip().splitlines()[-1]) if reports else {}), **seconds}
 
@@ -330,17 +351,17 @@ def forked_sides(warm_python: WarmPython, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.usefixtures("forked_sides")
 @pytest.mark.timeout(1800)
 def test_every_case_runs_at_tiny_sizes(tmp_path: Path) -> None:
-    assert main(["--quick", "--rounds", "1", "--out", str(tmp_path)]) == 0
+    assert main(["--quick", "--out", str(tmp_path)]) == 0
     cases = json.loads((tmp_path / "results.json").read_text())["cases"]
     assert cases.keys() == all_cases(QUICK).keys()
-    assert not [name for name, entry in cases.items() if "failed" in entry]
-    assert (tmp_path / "cost_per_worker.png").exists()
+    assert str(ROOT) not in json.dumps(cases)
+    assert (tmp_path / "overhead.png").exists()
 
 
 @pytest.mark.bench
 @pytest.mark.usefixtures("forked_sides")
 @pytest.mark.timeout(900)
 def test_the_gpu_case_runs_on_the_cpu_with_tiny_sizes() -> None:
-    found = SILENT.measure(replace(gpu.case(QUICK, device="cpu"), rounds=1))
-    assert all(finding["values"] for finding in found["findings"])
+    found = SILENT.measure(gpu.case(QUICK, device="cpu"))
+    assert all(finding["metrics"]["Step"]["ratios"] for finding in found["findings"])
     assert os.environ.get("BENCHMARK_STARTED") is None

@@ -5,11 +5,30 @@ The task has 1,000 clients, 10 per round, and 100 rounds.
 
 from __future__ import annotations
 
-from analysis.benchmarks.case import HERE, Case, Question, Side, Size, more_memory, side_command, step_ratio
+from analysis.benchmarks.case import (
+    HERE,
+    MEMORY,
+    WHOLE,
+    Case,
+    Metric,
+    Question,
+    Side,
+    Size,
+    side_command,
+    step_seconds,
+)
 
 SCENARIO, BUILT_IN = HERE / "sides" / "federated.py", HERE / "sides" / "fedavg.py"
 #: Local steps in a round of the built-in schedule.
 EVERY = 6
+ROUND = Metric("Federated round", step_seconds)
+#: The row of each simdist side.
+ROWS = {
+    "fedavg": "`fedavg`, `stacked`",
+    "fedavg, inline": "`fedavg`, `inline`",
+    "fedavg, 10,000 clients": "`fedavg`, `stacked`, 10,000 clients",
+    "simdist inline": "Custom lockstep schedule, `inline`",
+}
 
 
 def case(size: Size) -> Case:
@@ -44,36 +63,20 @@ def case(size: Size) -> Case:
             python=size.flower_python,
             before=side_command("federated_plain", "--write", "{scratch}"),
             threads=1,
+            once=True,
         ),
     )
     questions = (
-        Question("fedavg: round over plain loop", step_ratio("fedavg", "plain loop"), "x", 2.0),
-        Question("fedavg, inline: round over plain loop", step_ratio("fedavg, inline", "plain loop"), "x"),
-        Question("fedavg: round over Flower", step_ratio("fedavg", "Flower"), "x", 0.1),
-        Question("fedavg: round, 10,000 over 1,000 clients", step_ratio("fedavg, 10,000 clients", "fedavg"), "x"),
-        Question("fedavg: peak RSS, 10,000 over 1,000 clients", more_memory("fedavg, 10,000 clients", "fedavg"), "B"),
-        Question("simdist: round over plain loop", step_ratio("simdist inline", "plain loop"), "x"),
-        Question("Flower: round over plain loop", step_ratio("Flower", "plain loop"), "x"),
-        Question("Flower: round over simdist", step_ratio("Flower", "simdist inline"), "x"),
-        *(whole(side.name) for side in sides),
-        Question(
-            "Flower: final loss over plain loop (other clients are drawn)",
-            lambda found: found["Flower"]["final_loss"] / found["plain loop"]["final_loss"],
-            "x",
-        ),
+        *(Question(what, side, "plain loop", (ROUND, WHOLE, MEMORY)) for side, what in ROWS.items()),
+        Question("Flower", "Flower", "plain loop", (ROUND, WHOLE)),
     )
     has_flower = size.flower_python.exists()
     return Case(
         name="federated",
-        says=f"logistic regression, 784 inputs, 1,000 clients of 60 images, 10 a round, {rounds} rounds"
+        says=f"logistic regression, 10 of 1,000 clients per round, {rounds} rounds, against a plain loop"
         + ("" if has_flower else "; --make-flower adds Flower"),
         sides=sides if has_flower else sides[:-1],
-        questions=tuple(one for one in questions if has_flower or "Flower" not in one.what),
-        rounds=size.peer_rounds,
+        questions=questions if has_flower else questions[:-1],
+        rounds=size.rounds,
         agree=(("plain loop", "simdist inline"),),
     )
-
-
-def whole(name: str) -> Question:
-    """Return a metric for a side's total wall time, including process startup and shutdown."""
-    return Question(f"{name}: whole command", lambda found: float(found[name]["wall_seconds"]), "s")

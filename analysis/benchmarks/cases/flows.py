@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
-from analysis.benchmarks.baseline import read_metric
-from analysis.benchmarks.case import Case, Question, Round, Side, Size, side_command
+from collections.abc import Sequence
+
+from analysis.benchmarks.case import (
+    Case,
+    Metric,
+    Question,
+    Side,
+    Size,
+    side_command,
+)
 from analysis.fidelity.simgrid.compare import why_not
 
 LOADS = (
@@ -11,6 +19,7 @@ LOADS = (
     "star:16:10000",
     "star:256:10000",
 )
+INTERFACES = {"events": "event by event", "drain": "in one call"}
 SIMULATORS = {
     "events": "FlowSimulator, driven event by event from Python",
     "drain": "drain, one call per burst",
@@ -18,31 +27,30 @@ SIMULATORS = {
 }
 
 
-def compare_with_simgrid(side: str, load: str) -> Question:
-    """Return the metric for a side's CPU time on one load, as a fraction of SimGrid's."""
+def compare_with_simgrid(side: str, count: int, loads: Sequence[str]) -> Question:
+    """Return a side's CPU time per message with ``count`` concurrent flows, in one column per network."""
 
-    def divide(found: Round) -> float:
-        return float(found[side]["seconds_per_message"][load] / found["simgrid"]["seconds_per_message"][load])
+    def read_load(load: str) -> Metric:
+        topology, workers, _ = load.split(":")
+        return Metric(f"{topology.capitalize()} of {workers}", lambda sample: sample["seconds_per_message"][load])
 
-    topology, workers, count = load.split(":")
-    return Question(f"{side}, {count} flows, {topology} of {workers}: CPU time over SimGrid's", divide, "%", 0.1)
+    metrics = tuple(read_load(load) for load in loads if load.endswith(f":{count}"))
+    return Question(f"{count:,} flows, {INTERFACES[side]}", side, "simgrid", metrics)
 
 
 def case(size: Size) -> Case:
     loads, messages = (LOADS[:1], 20) if size.quick else (LOADS, 5000)
+    counts = sorted({int(load.rpartition(":")[2]) for load in loads})
     return Case(
         name="flows",
-        says="bursts of messages of 10 kB to 10 MB between random workers",
+        says="bursts of messages of 10 kB to 10 MB between random workers, against SimGrid",
         sides=tuple(
             Side(name, side_command("flows", name, *loads, "--messages", messages), says, threads=1)
             for name, says in SIMULATORS.items()
         ),
-        questions=(
-            *(compare_with_simgrid(side, load) for side in ("events", "drain") for load in loads),
-            Question("once: loading the compiled kernel", read_metric("drain", "load_seconds"), "s"),
-        ),
-        rounds=min(3, size.peer_rounds),
+        questions=tuple(compare_with_simgrid(side, count, loads) for side in INTERFACES for count in counts),
+        rounds=1,
         agree=(("simgrid", "events", "drain"),),
         tolerance=1e-6,
-        missing=why_not(),
+        missing="needs Debian's python3-simgrid" if why_not() else None,
     )

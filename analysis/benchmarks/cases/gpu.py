@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from analysis.benchmarks.case import HERE, Case, Question, Side, Size, one_time, side_command, step_ratio
+from analysis.benchmarks.case import (
+    HERE,
+    STEP,
+    Case,
+    Question,
+    Side,
+    Size,
+    side_command,
+)
 
 SCENARIO = HERE / "sides" / "autocast.py"
 WORKERS = 8
@@ -12,7 +20,7 @@ def no_gpu() -> str | None:
     """Return why no GPU is available, or None if one is."""
     import torch
 
-    return None if torch.cuda.is_available() else "needs a GPU: torch finds no CUDA device here"
+    return None if torch.cuda.is_available() else "needs a GPU"
 
 
 def case(size: Size, device: str = "cuda") -> Case:
@@ -38,10 +46,8 @@ def case(size: Size, device: str = "cuda") -> Case:
             emulated(actors, sets + ray, "simdist run, two Ray actors on the one GPU"),
         ),
         questions=(
-            # at least 0.8 of the plain loop's tokens per second
-            Question("124 M, stacked on a GPU: step over plain loop", step_ratio(stacked, base), "x", 1.25),
-            Question("124 M, two Ray actors on a GPU: step over plain loop", step_ratio(actors, base), "x"),
-            *one_time(base, stacked, actors),
+            Question("124M parameters on a GPU, `stacked`", stacked, base, (STEP,)),
+            Question("124M parameters on a GPU, two Ray actors", actors, base, (STEP,)),
         ),
         rounds=size.rounds,
         agree=((base, stacked, actors),),

@@ -1,58 +1,58 @@
-"""Compare DiLoCo on many replicas with the same number of plain local steps, in time and in memory."""
+"""Compare DiLoCo and gossip on many replicas with a plain loop that takes the same local steps."""
 
 from __future__ import annotations
 
-import math
 import statistics
-from collections.abc import Callable
 
-from analysis.benchmarks.case import WARM_UP, Case, Question, Round, Side, Size, side_command
-from analysis.benchmarks.cases.error_feedback import ALLOWED, FLOAT, shapes
+from analysis.benchmarks.case import (
+    MEMORY,
+    STEP,
+    WARM_UP,
+    Case,
+    Metric,
+    Question,
+    Side,
+    Size,
+    side_command,
+)
 from analysis.benchmarks.decoder_sides import emulated, model
 
-
-def compare_rounds(side: str, base: str) -> Callable[[Round], float]:
-    """Return the ratio of two sides' mean step times. Unlike the median, the mean includes the synchronization."""
-    return lambda found: (
-        statistics.fmean(found[side]["step_seconds"][WARM_UP:])
-        / statistics.fmean(found[base]["step_seconds"][WARM_UP:])
-    )
+#: Unlike the median, the mean includes the step that synchronizes.
+MEAN_STEP = Metric(STEP.name, lambda sample: statistics.fmean(sample["step_seconds"][WARM_UP:]))
 
 
 def case(size: Size) -> Case:
-    many, few, every = 4 * size.few, size.few, size.steps - WARM_UP
+    many, few, ring, every = 4 * size.few, size.few, size.many[0], 2 if size.quick else 6
 
-    def plain(name: str, replicas: int) -> Side:
-        shape = ("--model", model(size), "--workers", replicas, "--batch", size.batch)
-        command = side_command("plain_diloco", *shape, "--steps", size.steps, "--every", every)
-        return Side(name, command, f"one process, {size.threads} threads, {replicas} replicas in turn")
+    def loop(name: str, replicas: int, batch: int, steps: int, period: int) -> Side:
+        shape = ("--model", model(size), "--workers", replicas, "--batch", batch)
+        command = side_command("plain_diloco", *shape, "--steps", steps, "--every", period)
+        return Side(f"plain {name}", command, f"one process, {size.threads} threads, {replicas} replicas in turn")
 
-    def diloco(replicas: int) -> dict[str, object]:
-        return {"mesh.replicas": replicas, "mesh.shards": 1, "schedule.name": "diloco", "schedule.every": every}
+    def diloco(replicas: int, engine: str, changes: dict[str, object], threads: int) -> tuple[Side, Side]:
+        name, work = f"DiLoCo, {replicas} replicas", (replicas, size.batch, WARM_UP + every)
+        settings = {"mesh.replicas": replicas, "mesh.shards": 1, "schedule.name": "diloco", "schedule.every": every}
+        ours = emulated(size, f"{name}, `{engine}`", engine, *work, settings | changes, threads)
+        return loop(name, *work, every), ours
 
-    ray = {"engine.actors": 2, "engine.block": "stacked"}
-    sides = (
-        plain("plain, many", many),
-        emulated(size, "stacked", "stacked", many, size.batch, size.steps, diloco(many)),
-        plain("plain, few", few),
-        emulated(size, "ray", "ray", few, size.batch, size.steps, diloco(few) | ray, threads=1),
+    gossip, steps = {"mesh.replicas": ring, "mesh.shards": 1, "schedule.name": "gossip"}, WARM_UP + 2
+    synchronized = (
+        diloco(many, "stacked", {}, size.threads),
+        diloco(few, "ray", {"engine.actors": 2, "engine.block": "stacked"}, 1),
     )
-    # Each replica has parameters and two moments; the anchor and the outer momentum are shared.
-    state = FLOAT * (3 * many + 2) * sum(math.prod(shape) for part in shapes(size) for shape in part)
+    pairs = (
+        *synchronized,
+        (
+            # With a period longer than the run, the loop takes local steps only.
+            loop("local steps", ring, 1, steps, steps + 1),
+            emulated(size, f"Ring gossip, {ring} replicas, `stacked`", "stacked", ring, 1, steps, gossip, untimed=2),
+        ),
+    )
     return Case(
         name="local_updates",
-        says=f"DiLoCo with AdamW, {size.batch} sequences per replica, one synchronization in {every} steps",
-        sides=sides,
-        questions=(
-            Question(f"{many} replicas, stacked: over plain steps", compare_rounds("stacked", "plain, many"), "x", 1.2),
-            Question(f"{few} replicas, 2 Ray actors: over plain steps", compare_rounds("ray", "plain, few"), "x", 1.4),
-            Question(
-                f"{many} replicas, stacked: peak RSS over the state's {state / 1e6:,.0f} MB",
-                lambda found: float(found["stacked"]["peak_rss_bytes"] - state),
-                "B",
-                ALLOWED,
-            ),
-        ),
-        rounds=size.rounds,
-        agree=(("plain, many", "stacked"), ("plain, few", "ray")),
+        says=f"DiLoCo every {every} steps and gossip after each, against a plain loop over the replicas",
+        sides=tuple(side for pair in pairs for side in pair),
+        questions=tuple(Question(ours.name, ours.name, base.name, (MEAN_STEP, MEMORY)) for base, ours in pairs),
+        rounds=1,
+        agree=tuple((base.name, ours.name) for base, ours in synchronized),
     )

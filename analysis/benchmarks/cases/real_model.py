@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from importlib.util import find_spec
+from operator import itemgetter
 
-from analysis.benchmarks.case import HERE, WARM_UP, Case, Question, Sample, Side, Size, side_command, step_seconds
+from analysis.benchmarks.case import (
+    HERE,
+    MEMORY,
+    STEP,
+    WARM_UP,
+    Case,
+    Metric,
+    Question,
+    Side,
+    Size,
+    side_command,
+)
 
 SCENARIO = HERE / "sides" / "decoder.py"
 #: Randomly initialized, since the cost does not depend on the values and the benchmark should need no download.
@@ -16,11 +27,7 @@ TINY = {"n_layer": 1, "n_embd": 16, "n_head": 2, "vocab_size": 256}
 CONTEXT = 64
 #: The optimizer, the number of shards and the number of timed steps.
 SETUPS = (("adamw", 2, 3), ("orth_dion", 2, 3), ("orth_dion", 32, 1))
-METRICS: dict[str, tuple[Callable[[Sample], float], float]] = {
-    "step": (step_seconds, 1.5),
-    "peak RSS": (lambda sample: float(sample["peak_rss_bytes"]), 1.4),
-    "end of the first step": (lambda sample: float(sample["first_step_seconds"]), 2.0),
-}
+METRICS = (STEP, MEMORY, Metric("Until the first step ends", itemgetter("first_step_seconds")))
 
 
 def case(size: Size) -> Case:
@@ -41,24 +48,26 @@ def case(size: Size) -> Case:
         changes = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
         options = {"context": CONTEXT, "batches": shards // 2, "steps": steps, **low_rank}
         plain = side_command("plain_transformers", config, *(f"--{key}={value}" for key, value in options.items()))
+        once = shards > 2
         sides += [
-            Side(f"plain {name}", plain, "fused AdamW, micro-batches of two sequences, one thread", threads=1),
-            Side(name, side_command("emulated", SCENARIO, "{scratch}", *changes), "a full run, inline", threads=1),
+            Side(
+                f"plain {name}", plain, "fused AdamW, micro-batches of two sequences, one thread", threads=1, once=once
+            ),
+            Side(
+                name,
+                side_command("emulated", SCENARIO, "{scratch}", *changes),
+                "a full run, inline",
+                threads=1,
+                once=once,
+            ),
         ]
-        questions += [compare_metric(name, metric) for metric in METRICS]
+        questions.append(Question(f"`{optimizer}`, {shards} shards", name, f"plain {name}", METRICS))
     return Case(
         name="real_model",
-        says=f"FSDP, distilgpt2's architecture, one sequence of {CONTEXT} tokens per worker",
+        says=f"FSDP, distilgpt2's architecture, one sequence of {CONTEXT} tokens per worker, against a plain loop",
         sides=tuple(sides),
         questions=tuple(questions),
-        rounds=1,
+        rounds=size.rounds,
         missing=None if find_spec("transformers") else "needs simdist-testbed[transformers]",
         limit_seconds=1800.0,
     )
-
-
-def compare_metric(side: str, metric: str) -> Question:
-    """Return the ratio of one of ``METRICS`` between a side and its plain loop."""
-    read, target = METRICS[metric]
-    what = f"distilgpt2, {side}: {metric} over plain loop's"
-    return Question(what, lambda samples: read(samples[side]) / read(samples[f"plain {side}"]), "x", target)

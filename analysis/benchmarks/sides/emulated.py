@@ -21,55 +21,30 @@ from simdist.runs.runner import run
 from simdist.scenario.loading import load_scenario
 
 
-class EngineTimes:
-    """Time spent inside engines. The rest of a run is time simulation, recording and file output."""
+class FirstStep:
+    """The seconds from process launch until a lockstep engine completes its first step."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0
-        self.by_step: list[float] = []
-        self.entered: float | None = None
-        self.first_step: float | None = None
+        self.seconds: float | None = None
 
     def watch(self) -> None:
-        """Time every engine that is entered from now on."""
-        enter, times = BaseEngine.__enter__, self
+        """Observe every engine that is entered from now on."""
+        enter = BaseEngine.__enter__
 
         def timed_enter(holder: Any) -> Any:
-            began = time.perf_counter()
-            times.entered = times.entered or began
             entered = enter(holder)
-            times.seconds += time.perf_counter() - began
             if isinstance(entered, Engine):
-                entered.steps = times._timed_steps(entered)  # type: ignore[method-assign]  # a stopwatch around it
-                entered.parameters = times._timed(entered.parameters)  # type: ignore[method-assign]  # the same
+                entered.steps = self._timed_steps(entered)  # type: ignore[method-assign]  # a stopwatch around it
             return entered
 
         BaseEngine.__enter__ = timed_enter  # type: ignore[method-assign]  # the one place that every engine passes
-
-    def _timed(self, function: Any) -> Any:
-        def timed(*args: Any, **kwargs: Any) -> Any:
-            began = time.perf_counter()
-            try:
-                return function(*args, **kwargs)
-            finally:
-                self.seconds += time.perf_counter() - began
-
-        return timed
 
     def _timed_steps(self, engine: Engine) -> Any:
         steps = engine.steps
 
         def timed(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            outcomes = iter(steps(*args, **kwargs))
-            while True:
-                began = time.perf_counter()
-                outcome = next(outcomes, None)
-                took = time.perf_counter() - began
-                self.seconds += took
-                if outcome is None:
-                    return
-                self.by_step.append(took)
-                self.first_step = self.first_step or since_start()
+            for outcome in steps(*args, **kwargs):
+                self.seconds = self.seconds or since_start()
                 yield outcome
 
         return timed
@@ -81,29 +56,24 @@ def main() -> None:
     parser.add_argument("out", type=Path)
     parser.add_argument("--set", action="append", default=[], dest="changes")
     parser.add_argument("--every", type=int, default=1, help="report the times of rounds of this many steps")
+    parser.add_argument("--untimed", type=int, default=1, help="leave out this many of the last times")
     given = parser.parse_args()
     scenario = load_scenario(given.scenario, given.changes)
-    times = EngineTimes()
-    times.watch()
+    first_step = FirstStep()
+    first_step.watch()
     before, began = since_start(), time.perf_counter()
     folder = run(scenario, out=given.out / "run", progress=False)
-    ended = time.perf_counter()
-    took = ended - began
-    assert times.entered is not None, "a lock-step run enters an engine"
+    took = time.perf_counter() - began
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
     steps = read_run(folder).steps
     walls = [0.0, *map(float, steps["wall_seconds"])]
     seconds = [after - earlier for earlier, after in pairwise(walls[:: given.every])]
     report(
         start_seconds=before + took - walls[-1],
-        first_step_seconds=times.first_step,
-        step_seconds=seconds[:-1],
-        engine_step_seconds=times.by_step[:-1],
+        first_step_seconds=first_step.seconds,
+        step_seconds=seconds[: -given.untimed],
         losses=[float(loss) for loss in steps["train_loss"]][:-1],
         peak_rss_bytes=summary["peak_rss_bytes"],
-        # Time from engine start until the run folder is complete, and the part spent outside the engine.
-        recorded_seconds=ended - times.entered,
-        recording_seconds=ended - times.entered - times.seconds,
         params_sha256=summary["params_sha256"],
         ledger_sha256=summary["ledger_sha256"],
     )

@@ -1,7 +1,4 @@
-"""Train the demo's scenario with the source tree in the working directory, and print the run folder as an argument.
-
-Usage: ``recorded_run.py STEPS``. It imports nothing from the project, so that it also runs in an older tree.
-"""
+"""Train the demo's scenario for a given number of steps, and print the run folder as an argument for ``retime``."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from pathlib import Path
 
 
 def main(steps: str) -> None:
-    run = Path("build", f"retimed-run-{steps}").absolute()
+    run = Path("build", f"retimed-run-{steps}")
     shutil.rmtree(run, ignore_errors=True)
     scenario = "scenarios/bandwidth_vs_convergence.py"
     options = ("--engine", "stacked", "--set", f"steps={steps}", "--out", str(run), "--quiet")
