@@ -32,9 +32,9 @@ from torch import Tensor
 
 from simdist.linalg import costs
 from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
-from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.base import Stack
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.matrix_gather import Form, assemble_matrices, check_form, scatter_results, stack_multiple
+from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.settings import IterationCount, PositiveFraction
@@ -49,7 +49,7 @@ def _largest(norms: Tensor, k: int) -> Tensor:
     return norms.sort(dim=-1, descending=True, stable=True).indices[..., :k].sort(dim=-1).values.unsqueeze(-1)
 
 
-class SubmatrixOptimizer(SpectralOptimizer):
+class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
     """Base class for Dion2 and Dion3.
 
     Attributes:
@@ -110,12 +110,6 @@ class SubmatrixOptimizer(SpectralOptimizer):
         The rounding matches microsoft/dion: 0.07 * 100 is 7.000000000000001, which gives 8.
         """
         return max(1, math.ceil(self.fraction * size))
-
-    def multiple(self, mesh: MeshShape) -> int:
-        return stack_multiple(self.form, mesh)
-
-    def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        check_form(self.form, mesh)
 
     async def update(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker

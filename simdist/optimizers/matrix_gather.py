@@ -17,7 +17,7 @@ Under HSDP the collectives run within each shard group, and the replicas repeat 
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from torch import Tensor
 from torch.nn.functional import pad
@@ -30,19 +30,24 @@ from simdist.program.transfer_labels import Wire
 Form = Literal["owner", "gather", "replicated"]
 
 
-def stack_multiple(form: Form, mesh: MeshShape) -> int:
-    """Return the multiple to pad the number of matrices to, so that every worker processes equally many."""
-    return mesh.owners if form == "owner" else 1
+class FullMatrixMixin:
+    """Mixin for an optimizer that processes full matrices, which its setting ``form`` distributes over the workers."""
 
+    if TYPE_CHECKING:  # each optimizer declares the field
+        form: Form
 
-def check_form(form: Form, mesh: MeshShape) -> None:
-    """Raise InputError if the distribution strategy ``form`` is ``replicated`` but the mesh is sharded."""
-    if form == "replicated" and mesh.shards > 1:
-        raise InputError(
-            f"got optimizer.form replicated on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
-            "worker holds full matrices. Set optimizer.form: gather to all-gather them, or owner to assign each "
-            "matrix to one worker"
-        )
+    def multiple(self, mesh: MeshShape) -> int:
+        """Return the multiple to pad the number of matrices to, so that every worker processes equally many."""
+        return mesh.owners if self.form == "owner" else 1
+
+    def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
+        """Raise InputError if ``form`` is ``replicated`` but the mesh is sharded."""
+        if self.form == "replicated" and mesh.shards > 1:
+            raise InputError(
+                f"got optimizer.form replicated on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
+                "worker holds full matrices. Set optimizer.form: gather to all-gather them, or owner to assign each "
+                "matrix to one worker"
+            )
 
 
 def get_owner_axis(worker: Worker) -> Axis:

@@ -21,14 +21,7 @@ from simdist.linalg.newton_schulz import CoefficientSet, newton_schulz
 from simdist.linalg.truncated_svd import polar
 from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.matrix_gather import (
-    Form,
-    assemble_matrices,
-    check_form,
-    scatter_results,
-    select_owned,
-    stack_multiple,
-)
+from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
@@ -41,7 +34,7 @@ class MuonState(NamedTuple):
     momentum: Tensor
 
 
-class MuonBase(SpectralOptimizer, ABC):
+class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
     """Base class for Muon variants: momentum and its distributed orthogonalization.
 
     Attributes:
@@ -90,12 +83,6 @@ class MuonBase(SpectralOptimizer, ABC):
                         "set kernel=newton_schulz"
                     )
         return self
-
-    def multiple(self, mesh: MeshShape) -> int:
-        return stack_multiple(self.form, mesh)
-
-    def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        check_form(self.form, mesh)
 
     def describe_moments(self) -> dict[str, MomentOrder]:
         return {"momentum": 1} if self.mu else {}

@@ -25,17 +25,10 @@ from simdist.linalg import costs
 from simdist.linalg.costs import matmul_cost, svd_cost
 from simdist.linalg.orthonormalize import is_nonzero_matrix
 from simdist.linalg.truncated_svd import krylov_leading_pairs, leading_pairs
-from simdist.optimizers.base import Decay, MeshShape, Stack, optimizers
+from simdist.optimizers.base import Decay, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.rank_schedule import RankSchedule, rank_from_fraction
-from simdist.optimizers.matrix_gather import (
-    Form,
-    assemble_matrices,
-    check_form,
-    scatter_results,
-    select_owned,
-    stack_multiple,
-)
+from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.program.random import normal
@@ -76,7 +69,7 @@ class NuMuonState(NamedTuple):
 
 
 @optimizers.register("numuon")
-class NuMuon(SpectralOptimizer):
+class NuMuon(FullMatrixMixin, SpectralOptimizer):
     """NuMuon: updates hidden matrices along the top k singular pairs of the momentum (arXiv 2603.03597).
 
     Bytes: As ``muon``.
@@ -115,12 +108,6 @@ class NuMuon(SpectralOptimizer):
                 "decreasing rank, because a warm-started block cannot grow. Set warm_start=false"
             )
         return self
-
-    def multiple(self, mesh: MeshShape) -> int:
-        return stack_multiple(self.form, mesh)
-
-    def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        check_form(self.form, mesh)
 
     @property
     def step_pattern(self) -> StepPattern:

@@ -17,16 +17,16 @@ from torch import Tensor
 
 from simdist.linalg.costs import Cost
 from simdist.linalg.newton_schulz import frobenius_norm
-from simdist.optimizers.base import MeshShape, NoState, Stack, optimizers
+from simdist.optimizers.base import NoState, Stack, optimizers
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.matrix_gather import Form, assemble_matrices, check_form, scatter_results, stack_multiple
+from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
 from simdist.program import Worker
 from simdist.settings import IterationCount, PositiveFloat
 
 
 @optimizers.register("swan")
-class SWAN(SpectralOptimizer):
+class SWAN(FullMatrixMixin, SpectralOptimizer):
     """SWAN: stateless steps along the normalized, whitened gradient; AdamW elsewhere (arXiv 2412.13148).
 
     Each row of a hidden matrix's gradient is standardized, which gives G. The direction D is ``(G G^T)^(-1/2) G``,
@@ -57,12 +57,6 @@ class SWAN(SpectralOptimizer):
 
     # FLOPs: 2 for centering, 3 for the normalization, 2 for the parameter update.
     operations: ClassVar[float] = 7.0
-
-    def multiple(self, mesh: MeshShape) -> int:
-        return stack_multiple(self.form, mesh)
-
-    def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        check_form(self.form, mesh)
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NoState:
         return NoState()
