@@ -7,7 +7,7 @@ network can saturate, and each occupies a multiprocessor, so the fraction is pro
 throughput.
 
 One log shows 24 channels within an A100 server, and two over one 200 Gbit/s NIC (tomaslaz/scale-ops at 78d9067449ff,
-``_posts/2025-03-14-net_2.md``). docs/time_details.md lists the measurements behind the fraction.
+``_posts/2025-03-14-net_2.md``). docs/time_details.md links to the measurements behind the fraction.
 """
 
 from __future__ import annotations
