@@ -82,7 +82,8 @@ def test_the_target_setting_is_the_least_aggressive_that_suffices(compared, labe
 
 
 @pytest.mark.slow
-def test_the_study_has_the_ratio_of_the_plan_and_every_method_trains(compared):
+def test_the_study_has_the_ratio_of_the_plan_and_every_method_trains(compared, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     folder, _, methods = compared
     study = load_study(str(folder / "study.yaml"))
     assert next(iter(study.methods)) == "AdamW"
