@@ -22,7 +22,7 @@ from simdist.named_config import to_plain_data
 from simdist.results.config_diff import canonical_json, flatten_config, flatten_with_indices
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind
 from simdist.results.io.recorder import write_json
-from simdist.results.io.schemas import read_steps, read_yaml
+from simdist.results.io.schemas import read_steps, read_summary, read_yaml
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
@@ -33,7 +33,6 @@ from simdist.runs.sweep.runner import (
     Point,
     diff_saved_scenario,
     find_finished_points,
-    read_summary,
     relabel,
     run_points,
 )
