@@ -120,8 +120,10 @@ def print_summary(folder: Path, summary: Mapping[str, Any], free: bool = False, 
     table.add_column()
 
     def loss(key: str) -> str:
-        value = summary.get(key)
-        return "not measured" if value is None else f"{value:.4f} {summary['loss_unit']}: {summary[f'{key}_is']}"
+        if (value := summary.get(key)) is None:
+            return "not measured"
+        unit = "" if summary["loss_unit"] == "loss" else f" {summary['loss_unit']}"
+        return f"{value:.4f}{unit}: {summary[f'{key}_is']}"
 
     table.add_row("workers, engine", f"{summary['workers']}, {summary['engine']}")
     table.add_row("steps", str(summary["steps"]))

@@ -63,7 +63,7 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
     if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
         time += f", a significant lead{' across sites' if comparison.one_site else ''}"
         time += "" if comparison.well_tuned else " for these settings"
-    elif _is_doubtful(comparison, verdict, leaders):
+    elif _list_undecided(comparison, verdict, leaders):
         time += f"; {join_labels((one for one in verdict.tied if one not in leaders), 'or', 3)} may be as fast"
     if (alone := comparison.one_site) and math.log(alone.seconds) <= best:
         own, others = _format_log_time(math.log(alone.seconds)), _name_methods(comparison, leaders)
@@ -189,9 +189,11 @@ def _describe_times(comparison: Comparison) -> str:
         text += (
             f"; {_name_methods(comparison, leaders)} {'leads' if len(leaders) == 1 else 'tie'}{_describe_span(span)}"
         )
-    if doubtful := sum(_is_doubtful(comparison, ranking.at(at), find_leaders(at)) for at in range(len(networks))):
+    undecided = [_list_undecided(comparison, ranking.at(at), find_leaders(at)) for at in range(len(networks))]
+    if doubtful := sum(map(bool, undecided)):
+        over = join_labels([*dict.fromkeys(label for labels in undecided for label in labels)], limit=2)
         where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
-        text += f", but {'the leads are' if len(regimes) > 1 else 'the lead is'} not significant{where}"
+        text += f", but {'the leads are' if len(regimes) > 1 else f'the lead over {over} is'} not significant{where}"
     return text
 
 
@@ -219,7 +221,7 @@ def _describe_losses(comparison: Comparison) -> str:
     if sum(not method.lacks_loss(comparison.final_kind) for method in comparison.shown) == 1:
         return f"The {loss} of {quote_label(verdict.leader)} is {value}"
     leaders = [label for label, cell in cells.items() if cell.text == value]
-    if _is_doubtful(comparison, verdict, leaders):
+    if _list_undecided(comparison, verdict, leaders):
         value += ", not significant"
     verb = (
         "has the lowest" if len(leaders) == 1 else "share the lowest" if len(leaders) < len(cells) else "have the same"
@@ -250,9 +252,9 @@ def _choose_reference(comparison: Comparison, others: dict[str, float]) -> str:
     return baseline.label if baseline and baseline.label in others else min(others, key=others.__getitem__)
 
 
-def _is_doubtful(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> bool:
-    """Whether a method outside ``leaders`` is statistically tied with the best; always False with a single seed."""
-    return verdict is not None and comparison.seeds > 1 and not {*verdict.tied} <= {*leaders}
+def _list_undecided(comparison: Comparison, verdict: Verdict | None, leaders: list[str]) -> list[str]:
+    """Return the methods outside ``leaders`` that are statistically tied with the best; none with a single seed."""
+    return [] if verdict is None or comparison.seeds < 2 else [one for one in verdict.tied if one not in leaders]
 
 
 def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bool = False) -> str:

@@ -52,6 +52,8 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
 
     alone, obstacles = {}, {}
     for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
+        if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
+            continue
         try:
             if run.summary.get("unequal_batches"):
                 raise InputError("a plan does not know the shapes of its batches")
