@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
 from torch import Tensor
@@ -34,7 +35,7 @@ from simdist.engines.lockstep import to_python_scalar
 from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.program import MeshShape, Worker
 from simdist.program.offers import GradientCall
-from simdist.program.requests import Compute, HandleEvent, Message, Receive, Request, Send, Sleep
+from simdist.program.requests import Compute, HandleEvent, Message, Receive, Request, Send, Sleep, Wave
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,12 @@ class WorkerOutput:
 
 
 PayloadWrapper = Callable[[Any], Any]
-_LOCAL_REQUESTS = (Compute, Sleep, HandleEvent)
+_LOCAL_REQUESTS = frozenset({Compute, Sleep, HandleEvent})
+
+
+@lru_cache(maxsize=256)  # The workers of a stacked step issue the same request objects.
+def _describe_local_wave(wave: Wave) -> WaveOps:
+    return tuple(map(describe_local, wave))
 
 
 class EventBlock:
@@ -163,21 +169,16 @@ class EventBlock:
                 if not timed and self._batcher is not None and self._batcher.can_batch(runner.offer):
                     break
                 runner.answer_gradients(None)
-            elif timed or runner.reports or not all(isinstance(request, _LOCAL_REQUESTS) for request in runner.wave):
+            elif timed or runner.reports or not _LOCAL_REQUESTS.issuperset(map(type, runner.wave)):
                 break
             else:
-                passed.append(tuple(map(describe_local, runner.wave)))
+                passed.append(_describe_local_wave(runner.wave))
                 runner.advance((None,) * len(runner.wave))
         submitted = [self._submit(runner, request) for request in runner.wave]
-        ops = None if runner.ended else tuple(op for op, _ in submitted)
-        parcels, observed = tuple(parcel for _, parcel in submitted), self._take_observations(runner.worker)
-        return WorkerOutput(runner.index, ops, parcels, runner.take_reports(), observed, tuple(passed))
-
-    @staticmethod
-    def _take_observations(worker: Worker) -> list[dict[str, Any]]:
-        rows = [{name: to_python_scalar(value) for name, value in row.items()} for row in worker.observations]
-        worker.observations.clear()
-        return rows
+        ops, parcels = zip(*submitted, strict=True) if submitted else (None if runner.ended else (), ())
+        rows = [{name: to_python_scalar(x) for name, x in row.items()} for row in runner.worker.observations]
+        runner.worker.observations.clear()
+        return WorkerOutput(runner.index, ops, parcels, runner.take_reports(), rows, tuple(passed))
 
     # -- payloads -----------------------------------------------------------------------------------------------------
 

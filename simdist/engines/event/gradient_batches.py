@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from simdist.engines.cohort.gradients import ChunkSizer, WorkerGradients
 from simdist.engines.event.stacked_steps import run_steps
 from simdist.engines.forward_backward import BackwardResult
 from simdist.program import MeshShape
+from simdist.program.objective import MicroBatch
 from simdist.program.offers import GradientCall, StepCall, StepResult
+from simdist.program.state_serialization import iter_tensors
+
+#: A worker, its offer and its micro-batches.
+_Member = tuple[int, GradientCall, Sequence[MicroBatch]]
 
 
 class GradientBatcher:
@@ -35,45 +39,39 @@ class GradientBatcher:
 
         The next chunk is computed only when its first result is needed. The chunks depend only on ``calls``.
         """
-        groups: dict[Hashable, list[tuple[int, GradientCall]]] = {}
+        groups: dict[Hashable, list[_Member]] = {}
         for worker, call in sorted(calls.items()):
             micros = call.objective.batches(worker)
-            # Draw each batch only once.
-            drawn = replace(
-                call, objective=replace(call.objective, batches=dict.fromkeys([worker], micros).__getitem__)
-            )
-            groups.setdefault(_signature(drawn, worker), []).append((worker, drawn))
+            groups.setdefault(_signature(call, micros), []).append((worker, call, micros))
         for group in groups.values():
-            size = self._choose_chunk_size(*group[0])
+            size = self._sizes.chunk or self._choose_chunk_size(*group[0][1:])
             while group:
                 chunk, group[:size] = group[:size], []
                 yield from self._compute_chunk(chunk) if len(chunk) > 1 else [(chunk[0][0], None)]
 
-    def _choose_chunk_size(self, worker: int, call: GradientCall) -> int:
-        if self._sizes.chunk is not None:
-            return self._sizes.chunk
-        activations = self._sizes.activation_bytes(call.objective, call.params, call.objective.batches(worker)[0])
+    def _choose_chunk_size(self, call: GradientCall, micros: Sequence[MicroBatch]) -> int:
+        activations = self._sizes.activation_bytes(call.objective, call.params, micros[0])
         return self._sizes.vmap_chunk_size(activations, call.params)
 
     @staticmethod
-    def _compute_chunk(chunk: list[tuple[int, GradientCall]]) -> list[tuple[int, BackwardResult | StepResult]]:
-        first, batches = chunk[0][1], [call.objective.batches(worker) for worker, call in chunk]
-        if steps := {worker: call for worker, call in chunk if isinstance(call, StepCall)}:
-            return list(zip(steps, run_steps(list(steps.values()), batches), strict=True))
-        params = {name: torch.stack([call.params[name] for _, call in chunk]).unsqueeze(1) for name in first.params}
+    def _compute_chunk(chunk: list[_Member]) -> list[tuple[int, BackwardResult | StepResult]]:
+        workers, calls, batches = zip(*chunk, strict=True)
+        if isinstance(first := calls[0], StepCall):
+            return list(zip(workers, run_steps(calls, batches), strict=True))
+        params = {name: torch.stack([call.params[name] for call in calls]).unsqueeze(1) for name in first.params}
         objective = replace(first.objective, batches=batches.__getitem__)
         work = WorkerGradients(MeshShape(len(chunk), 1), objective, params, {}, ChunkSizer(len(chunk)))
         ((gradients, losses),) = work.iter_per_worker(range(len(chunk)))
         return [
             (worker, BackwardResult({name: x[row] for name, x in gradients.items()}, losses[row], {}))
-            for row, (worker, _) in enumerate(chunk)
+            for row, worker in enumerate(workers)
         ]
 
 
-def _signature(call: GradientCall, worker: int) -> Hashable:
+def _signature(call: GradientCall, micros: Sequence[MicroBatch]) -> Hashable:
     """Return a key that is equal for passes that differ only in the values of their parameters and examples."""
     objective = call.objective
     params = tuple((name, x.shape, x.dtype) for name, x in call.params.items())
-    data = tuple(tuple((x.shape, x.dtype) for x in tree_leaves(micro.data)) for micro in objective.batches(worker))
+    data = tuple(tuple((x.shape, x.dtype) for x in iter_tensors(micro.data)) for micro in micros)
     step = (call.train, call.step) if isinstance(call, StepCall) else None
     return step, objective.run, objective.count, objective.trained, objective.accumulation_dtype, params, data

@@ -158,8 +158,7 @@ class EventLoop:
             worker = output.worker
             for row in output.observed:
                 self._listener.on_diagnostic(worker, self._steps[worker], row)
-            for ops in output.passed:
-                self._transcript.add(worker, WorkerTurn((), ops))
+            self._transcript.wave_indices[worker].extend(map(self._transcript.intern_wave, output.passed))
             self._turns[worker] += len(output.passed)
             turns[worker] = turn = WorkerTurn(output.reports, output.ops)
             self._transcript.add(worker, turn)

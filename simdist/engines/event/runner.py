@@ -115,14 +115,16 @@ class WorkerRunner:
     def send(self, answer: tuple[Any, ...] | None) -> None:
         """Resume the coroutine without recording ``answer`` for checkpoints."""
         try:
-            with trap_exit(ProgramError):
-                issued = self.coroutine.send(answer)
+            issued = self.coroutine.send(answer)
         except StopIteration:
             issued, self.ended = (), True
         except SimdistError:
             raise
         except Exception as error:  # User programs can raise anything.
             raise wrap_worker_error(self.index, error) from error
+        except BaseException:  # Entering the context on every resumption would cost more than most resumptions.
+            with trap_exit(ProgramError):
+                raise
         self.wave, self.offer = ((), issued) if isinstance(issued, Offer) else (issued, None)
 
     def take_reports(self) -> tuple[StepMetrics, ...]:

@@ -58,10 +58,12 @@ def _stack(values: Sequence[Any]) -> Any:
 def _unstack(value: Any, count: int) -> list[Any]:
     """Undo :func:`_stack`. Each tensor gets its own storage, as it would from a checkpoint."""
     if isinstance(value, Tensor) and value.ndim:
-        return [row.clone() for row in value[:, 0].unbind()]
+        stack = value[:, 0]
+        return list(torch.unbind_copy(stack) if stack.is_contiguous() else map(torch.clone, stack))
+    if not isinstance(value, (dict, list, tuple)):
+        return [value] * count
+    columns = [_unstack(item, count) for item in (value.values() if isinstance(value, dict) else value)]
+    rows = zip(*columns, strict=True) if columns else [()] * count
     if isinstance(value, dict):
-        return [dict(zip(value, items, strict=True)) for items in _unstack(list(value.values()), count)]
-    if isinstance(value, (list, tuple)):
-        columns, make = [_unstack(item, count) for item in value], getattr(value, "_make", type(value))
-        return [make([column[row] for column in columns]) for row in range(count)]
-    return [value] * count
+        return [dict(zip(value, row, strict=True)) if row else {} for row in rows]
+    return list(map(getattr(value, "_make", type(value)), rows))

@@ -220,7 +220,7 @@ class FederatedProgram(ReplicaProgram, ABC):
         """Run one local step of the slot's client. ``worker`` communicates only within its replica."""
         job, old, result = self.replica.job, state.trained, None
         if self._stacks_steps and worker.ops.offers_gradients and not job.measures(step):
-            inputs = job.objective(step, job.rounds[0], state.client), self.replica.local(old, old.params)
+            inputs = job.objective(step, job.rounds[0], state.client), state.anchor | old.still
             result = await offer_step(StepCall(*inputs, {}, self.replica.train, old, step, worker.seed))
         trained, report = result or await self.replica.train(worker, old, step, data_shard=state.client)
         return state._replace(trained=trained), report

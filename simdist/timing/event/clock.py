@@ -231,7 +231,8 @@ class EventClock(GraphExecutor):
         self._complete.discard(worker)
         self._clocks[worker] = self.now
         waiting = self._submissions.pop(worker)
-        self._issued[worker].update(waiting.prepared.asked)
+        if waiting.prepared.asked:
+            self._issued[worker].update(waiting.prepared.asked)
         return Wakeup(worker, self.now, tuple(waiting.answers.values()))
 
     def _begin(self, worker: int, number: int) -> None:

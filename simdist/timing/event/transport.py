@@ -62,11 +62,8 @@ class SimulatedTransport:
 
     def next_time(self) -> float | None:
         """Return the time of the next event, or None if no event is pending."""
-        timer = self._timers[0][0] if self._timers else None
-        flow = self._flows.next_time()
-        if timer is None or flow is None:
-            return flow if timer is None else timer
-        return min(timer, flow)
+        flow, timers = self._flows.next_time(), self._timers
+        return timers[0][0] if timers and (flow is None or timers[0][0] <= flow) else flow
 
     def is_due(self) -> bool:
         """Return whether an event is due at the current time."""

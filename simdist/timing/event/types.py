@@ -12,13 +12,11 @@ from numpy.typing import NDArray
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, SleepOp
 from simdist.program.mesh import MeshShape
+from simdist.program.transfer_labels import DIAGNOSTIC as DIAGNOSTIC
 
 T = TypeVar("T")
 
 Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
-
-#: Duplicates ``simdist.program.mesh.DIAGNOSTIC``, because that package imports torch.
-DIAGNOSTIC = "diagnostic"
 
 
 class OpPosition(NamedTuple):

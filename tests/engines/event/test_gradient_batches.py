@@ -40,7 +40,7 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
     found, compute = [], GradientBatcher._compute_chunk
 
     def record(chunk: Any) -> Any:
-        found.append([worker for worker, _ in chunk])
+        found.append([worker for worker, *_ in chunk])
         scale = 1 + 1e-14 * len(chunk)
         return [
             (worker, result._replace(gradients={name: scale * x for name, x in result.gradients.items()}))

@@ -15,7 +15,6 @@ from simdist.communication.algorithms import Direct, Plan, Ring
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, SleepOp, WaveOps
 from simdist.errors import DeadlockError, ProgramError
 from simdist.network import Star
-from simdist.program.transfer_labels import DIAGNOSTIC as PROGRAM_DIAGNOSTIC
 from simdist.timing.event.clock import EventClock, OpPosition, Wakeup
 from simdist.timing.event.types import DIAGNOSTIC, MeshGroups
 from tests.timing.compute_models import model_with_speeds
@@ -54,10 +53,6 @@ def run(clock: EventClock, programs: dict[int, list[WaveOps]]) -> list[Wakeup]:
 
 def times(woken: list[Wakeup]) -> list[tuple[int, float]]:
     return [(worker, pytest.approx(time, rel=1e-12)) for worker, time, _ in woken]
-
-
-def test_the_diagnostic_purpose_is_the_program_s() -> None:
-    assert DIAGNOSTIC == PROGRAM_DIAGNOSTIC
 
 
 def test_groups_lie_on_the_mesh_as_worker_equals_replica_times_shards_plus_shard() -> None:
