@@ -44,6 +44,7 @@ class StepCall(GradientCall):
     """The step ``train(worker, state, step)`` of a replica with one worker, whose only pass is that of ``objective``.
 
     Scalar tensors in ``state`` must be equal on all workers that offer the same step. A worker offers at most one.
+    The parameters come from ``state``; only the shapes and dtypes of ``params`` matter.
     """
 
     train: Callable[..., Coroutine[Any, Any, Any]]

@@ -61,14 +61,14 @@ def from_plain(like: T, plain: PlainData) -> T:
 
 def iter_tensors(state: Any) -> Iterator[Tensor]:
     """Yield every tensor in a nested state, in field order."""
-    if isinstance(state, Tensor):
-        yield state
-    elif isinstance(state, (tuple, list)):
-        for item in state:
-            yield from iter_tensors(item)
-    elif isinstance(state, dict):
-        for item in state.values():
-            yield from iter_tensors(item)
+    pending = [state]
+    while pending:
+        if isinstance(item := pending.pop(), (tuple, list)):
+            pending += item[::-1]
+        elif isinstance(item, dict):
+            pending += reversed(item.values())
+        elif isinstance(item, Tensor):
+            yield item
 
 
 def count_bytes(state: Any) -> int:
@@ -86,14 +86,14 @@ def copy_containers(state: Any) -> Any:
     if not isinstance(state, (dict, list, tuple)):
         return state
     if isinstance(state, dict):
-        result = copy(state)
+        result = type(state)(state) if type(state) in (dict, DynamicState) else copy(state)
         for key, item in state.items():
             if type(item) is not Tensor:
                 result[key] = copy_containers(item)
         return result
-    if _fields(state) is not None:
-        return type(state)(*map(copy_containers, state))
-    return type(state)(map(copy_containers, state)) if type(state) in (list, tuple) else state
+    if type(state) in (list, tuple):
+        return type(state)(map(copy_containers, state))
+    return state if _fields(state) is None else type(state)(*map(copy_containers, state))
 
 
 def _to_plain(value: Any, path: str, loose: bool = False) -> PlainData:

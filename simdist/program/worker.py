@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex
 
@@ -92,12 +93,20 @@ class Worker:
         The other axis gets size one, so its collectives are no-ops: ``within("shards")`` is a replica that trains
         independently. ``mesh.workers`` still spans all workers, for diagnostics.
         """
+        if axis in self._within:
+            return self._within[axis]
         mesh = self.mesh
         other = mesh.shards if axis == "replicas" else mesh.replicas
         collapsed = Axis(other.name, 1, 0, other.take, other.label)
         replicas, shards = (mesh.replicas, collapsed) if axis == "replicas" else (collapsed, mesh.shards)
         rest = self.seed, self.ops, self.observations, self.measures, self.dealer, self.peers, self.pipeline
-        return Worker(self.index, self.count, Mesh(replicas, shards, mesh.workers, mesh.stages), *rest)
+        self._within[axis] = Worker(self.index, self.count, Mesh(replicas, shards, mesh.workers, mesh.stages), *rest)
+        return self._within[axis]
+
+    @cached_property
+    def _within(self) -> dict[str, Worker]:
+        """The results of :meth:`within`, which schedules call in every step."""
+        return {}
 
     def among(self, replicas: Sequence[int]) -> Worker:
         """Return a copy whose ``mesh.replicas`` and ``mesh.workers`` span only a subgroup of the replicas.

@@ -211,8 +211,11 @@ class DeferredGradients:
             handle.sums[_key(coder)] = totals.pop(handle).unsqueeze(_LEAD.get(axis, 1)), sent[handle]
 
     def _store_per_worker(self, handle: DeferredValue, workers: list[int], values: Tensor) -> None:
+        grid = (self.mesh.replicas, self.mesh.shards)
+        if len(workers) == self.mesh.workers:  # a plain copy is faster than an indexed one
+            handle.own = values.clone(memory_format=torch.contiguous_format).view(*grid, *values.shape[1:])
+            return
         if handle.own is None:
-            grid = (self.mesh.replicas, self.mesh.shards)
             handle.own = values.new_empty((*grid, *values.shape[1:]))
         handle.own.flatten(0, 1)[workers] = values
 

@@ -46,7 +46,8 @@ class TimedGraph:
 
     def scale_worker_durations(self, worker: int, slowness: float) -> Floats:
         """Return one worker's task durations, scaled by its slowdown factor; shape [tasks]."""
-        return (self.by_worker[worker] if self.by_worker else self.seconds) * np.where(self.computes, slowness, 1.0)
+        nominal = self.by_worker[worker] if self.by_worker else self.seconds
+        return nominal if slowness == 1 else nominal * np.where(self.computes, slowness, 1.0)
 
     def scale_durations(self, slowness: Sequence[float]) -> Floats:
         """Return the task durations scaled by each worker's slowdown factor; shape [tasks, workers], read-only."""
