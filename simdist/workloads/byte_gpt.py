@@ -7,8 +7,6 @@ The q, k and v projections are separate matrices, because spectral optimizers up
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -22,21 +20,20 @@ from simdist.program.objective import StackedLossFn
 from simdist.program.random import normal
 from simdist.settings import PositiveInt
 from simdist.workloads import decoder_blocks as parts
-from simdist.workloads.activation_memory import measure_footprint
 from simdist.workloads.byte_gpt_stacked import NORM_EPS, StackedByteGPTLoss
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
-from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
-from simdist.workloads.flops import PassCost, cost_of
-from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.decoder_task import BaseDecoderTask
+from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import METRIC_SUFFIX, ResidualStream, normalize_by_metric
-from simdist.workloads.stages import Layer, run_layers
-from simdist.workloads.workload import Footprint, ParamSpec, Size, Task, Unit, Workload, workloads
+from simdist.workloads.workload import Footprint, ParamSpec, Size, Workload, workloads
 
 VOCABULARY = 256
 #: The default SwiGLU hidden size is rounded up to a multiple of this value.
 _HIDDEN_MULTIPLE = 32
 _ROTARY_BASE = 10_000.0
+#: Measured activation memory. Estimates for several optimizers or networks share one model.
+_footprints: dict[tuple[object, ...], tuple[Footprint, ...]] = {}
 
 
 @workloads.register("byte_gpt")
@@ -113,9 +110,7 @@ class ByteGPT(Workload):
         corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
         corpus.check_vocabulary(VOCABULARY, "workload: {{name: decoder, vocabulary: {}, ...}}")
         corpus.check_length(self.context + 1)
-        task = ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)
-        task.notes = corpus.notes
-        return task
+        return ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)
 
     def block_specs(self, index: int) -> tuple[ParamSpec, ...]:
         """Return the name, shape and optimizer role of the parameters of block ``index``, in forward order."""
@@ -139,24 +134,21 @@ class ByteGPT(Workload):
         )
 
 
-class ByteGPTTask(Task):
+class ByteGPTTask(BaseDecoderTask):
     """The ``byte_gpt`` model with its corpus loaded. A batch is ``(tokens,)``, int64 [batch, context + 1]."""
 
+    unit = "bytes"
+    _counting_device = None
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(
         self, settings: ByteGPT, text: WindowSampler, seed: int, dtype: torch.dtype, device: torch.device
     ) -> None:
-        self.settings = settings
-        self.data_hash = text.sha256
-        self.unit = "bytes"
-        self.samples_per_step = settings.batch * settings.context
-        self.units = _units(settings)
-        self._seed, self._dtype, self._device = seed, dtype, device
-        self.examples = None if settings.repeat else text.examples
-        self._text = text
-        self._tables = {dtype: _tables(settings, dtype, device)}
-        self.validation: Sequence[tuple[Tensor]] = text.validation(settings.validation_batches)
+        self.settings, self._seed = settings, seed
+        blocks = [settings.block_specs(i) for i in range(settings.depth)]
+        shape = settings.batch, settings.context, settings.width
+        super().__init__(settings.root_specs(), blocks, shape, dtype, device)
+        self._attach_text(text, settings.validation_batches, settings.repeat)
 
     def initial(self) -> dict[str, Tensor]:
         """Return the initial parameters.
@@ -174,25 +166,6 @@ class ByteGPTTask(Task):
             params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
         return params
 
-    def batch(self, slot: int, step: int) -> tuple[Tensor]:
-        return (self._text.batch(slot, step),)
-
-    def split_data(self, partition: Partition, count: int) -> DataShards:
-        return self._text.split_data(partition, count, lambda windows: (windows,))
-
-    def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Return the mean next-byte cross entropy, in nats per byte."""
-        return run_layers(self.list_layers(), params, batch)
-
-    def list_layers(self) -> list[Layer]:
-        shape = self.settings.batch, self.settings.context, self.settings.width
-        blocks = [
-            Layer(tuple(spec.name for spec in unit.params), partial(self._run_block, f"{unit.name}."), shape)
-            for unit in self.units[1:]
-        ]
-        embedding = Layer(("embed",), lambda params, x, batch: F.embedding(batch[0][:, :-1], params["embed"]), shape)
-        return [embedding, *blocks, Layer(("norm", "head"), self._run_head)]
-
     def describe_residual_stream(self) -> ResidualStream:
         names = [spec.name for unit in self.units for spec in unit.params]
         return ResidualStream(
@@ -205,55 +178,51 @@ class ByteGPTTask(Task):
             read_tokens=lambda batch: batch[0][:, :-1],
         )
 
-    def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
-        if x.dtype not in self._tables:
-            self._tables[x.dtype] = _tables(self.settings, x.dtype, self._device)
-        return _block(self.settings, self._tables[x.dtype], params, prefix, x)
-
-    def _run_head(self, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
-        return parts.cross_entropy(_read_out(params, x), batch[0][:, 1:], self.output_dtype)
-
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         dtype = dtype or self._dtype
         # A subclass may change the model. Complex numbers have no bfloat16 form, and the kernels are chosen for a CPU.
         if type(self) is not ByteGPTTask or dtype.itemsize < 4 or self._device.type != "cpu":
             return None
-        tables = _tables(self.settings, dtype, self._device)
+        tables = self._make_tables(dtype, self._device)
         return StackedByteGPTLoss(self.settings.depth, self.settings.heads, tables, self.output_dtype)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
-        return _footprints(self.settings, dtype, self.output_dtype or dtype, checkpointing)
+        key = type(self), self.settings, dtype, self.output_dtype or dtype, checkpointing
+        if key not in _footprints:
+            _footprints[key] = super().footprints(dtype, checkpointing)
+        return _footprints[key]
 
+    def _make_tables(self, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
+        """Return the rotary cosines and sines, and an additive causal mask (-inf above the diagonal)."""
+        settings = self.settings
+        # Computed on the CPU, so that every device gets the same bits.
+        cos, sin, future = parts.make_position_tables(
+            settings.context, settings.width // settings.heads, _ROTARY_BASE, torch.float64, torch.device("cpu")
+        )
+        mask = torch.zeros(future.shape, dtype=torch.float64).masked_fill(future, -math.inf)
+        return parts.PositionTables(*(table.to(device, dtype) for table in (cos, sin, mask)))
 
-@lru_cache(maxsize=64)
-def _footprints(
-    settings: ByteGPT, dtype: torch.dtype, output_dtype: torch.dtype, checkpointing: Checkpointing
-) -> tuple[Footprint, ...]:
-    """Measure the activation memory of the embedding, of each block, and of the output head with the loss.
+    def _embed(self, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
+        return F.embedding(tokens, params["embed"])
 
-    Cached, because estimates for several optimizers or networks share one model.
-    """
-    meta = torch.device("meta")
-    tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=meta)
-    x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=meta, requires_grad=True)
-    tables = _tables(settings, dtype, meta)
-    root, block = (
-        {spec.name: spec.shape for spec in specs} for specs in (settings.root_specs(), settings.block_specs(0))
-    )
-    outputs = []  # most training loops keep the logits alive until the next step
+    def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
+        settings = self.settings
+        h = _norm(x, params, "norm1")
+        # [batch, context, width] -> [batch, heads, context, width / heads]
+        q, k, v = (
+            (h @ params[f"attn.{name}"].mT).view(*x.shape[:2], settings.heads, -1).transpose(1, 2)
+            for name in ("q", "k", "v")
+        )
+        y = _attend(parts.apply_rotary(q, tables), parts.apply_rotary(k, tables), v, tables.mask)
+        x = x + y.transpose(1, 2).flatten(2) @ params["attn.out"].mT
 
-    def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
-        outputs.append(_read_out(params, x))
-        return parts.cross_entropy(outputs[-1], tokens, output_dtype)
+        h = _norm(x, params, "norm2")
+        up = h @ params["mlp.up"].mT
+        inner = F.silu(h @ params["mlp.gate"].mT) * up if settings.mlp == "swiglu" else F.relu(up).square()
+        return x + inner @ params["mlp.down"].mT
 
-    def run(params: dict[str, Tensor], x: Tensor) -> Tensor:
-        return _block(settings, tables, params, "blocks.0.", x)
-
-    constants = [*tables, tokens]
-    first = measure_footprint(lambda params, x: F.embedding(x, params["embed"]), root, tokens, dtype, constants)
-    each = measure_footprint(run, block, x, dtype, constants, checkpointing)
-    last = measure_footprint(head_loss, root, x, dtype, constants)
-    return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
+    def _read_out(self, params: dict[str, Tensor], x: Tensor) -> Tensor:
+        return _norm(x, params, "norm") @ params["head"].mT
 
 
 def _init_std(spec: ParamSpec, depth: int) -> float:
@@ -263,16 +232,6 @@ def _init_std(spec: ParamSpec, depth: int) -> float:
     if spec.role == "head":
         return 0.1 * std
     return std / math.sqrt(2 * depth) if spec.name.endswith((".out", ".down")) else std
-
-
-def _tables(settings: ByteGPT, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
-    """Return the cosines and sines of the rotary embeddings, and an additive causal mask (-inf above the diagonal)."""
-    # Computed on the CPU, so that every device gets the same bits.
-    cos, sin, future = parts.make_position_tables(
-        settings.context, settings.width // settings.heads, _ROTARY_BASE, torch.float64, torch.device("cpu")
-    )
-    mask = torch.zeros(future.shape, dtype=torch.float64).masked_fill(future, -math.inf)
-    return parts.PositionTables(*(table.to(device, dtype) for table in (cos, sin, mask)))
 
 
 # The norm and the attention of decoder_blocks round differently or save other tensors for the backward pass. Using them
@@ -291,48 +250,3 @@ def _attend(q: Tensor, k: Tensor, v: Tensor, mask: Tensor) -> Tensor:
     """
     scores = (q / math.sqrt(q.shape[-1])) @ k.mT
     return (scores + mask).softmax(-1) @ v
-
-
-def _block(
-    settings: ByteGPT, tables: parts.PositionTables, params: dict[str, Tensor], prefix: str, x: Tensor
-) -> Tensor:
-    """Run one block on the residual stream ``x`` [batch, context, width]."""
-    p = parts.select_params(params, prefix)
-
-    h = _norm(x, p, "norm1")
-    # [batch, context, width] -> [batch, heads, context, width / heads]
-    q, k, v = (
-        (h @ p[f"attn.{name}"].mT).view(*x.shape[:2], settings.heads, -1).transpose(1, 2) for name in ("q", "k", "v")
-    )
-    y = _attend(parts.apply_rotary(q, tables), parts.apply_rotary(k, tables), v, tables.mask)
-    x = x + y.transpose(1, 2).flatten(2) @ p["attn.out"].mT
-
-    h = _norm(x, p, "norm2")
-    up = h @ p["mlp.up"].mT
-    inner = F.silu(h @ p["mlp.gate"].mT) * up if settings.mlp == "swiglu" else F.relu(up).square()
-    return x + inner @ p["mlp.down"].mT
-
-
-def _read_out(params: dict[str, Tensor], x: Tensor) -> Tensor:
-    """Return logits [batch, context, 256]."""
-    return _norm(x, params, "norm") @ params["head"].mT
-
-
-def _units(settings: ByteGPT) -> tuple[Unit, ...]:
-    """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
-    x = torch.zeros(1, settings.context, settings.width, requires_grad=True)
-    tables = _tables(settings, torch.float32, x.device)
-    target = torch.zeros(settings.context, dtype=torch.int64)
-
-    def count_cost(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
-        before = [spec.name for spec in specs if spec.role == "embedding"]
-        return cost_of(function, {spec.name: spec.shape for spec in specs}, x, before).times(settings.batch)
-
-    def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
-        return parts.cross_entropy(_read_out(params, x), target)
-
-    root = settings.root_specs()
-    # All blocks are identical, so count only one.
-    block = count_cost(lambda params, x: _block(settings, tables, params, "blocks.0.", x), settings.block_specs(0))
-    blocks = (block.unit(f"blocks.{i}", settings.block_specs(i)) for i in range(settings.depth))
-    return (count_cost(head_loss, root).unit("root", root), *blocks)

@@ -6,8 +6,6 @@ Small configurations can also be trained on bytes or tokens, so that estimates c
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -16,23 +14,18 @@ from pydantic import AfterValidator, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from simdist.compute_types import Checkpointing
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
-from simdist.workloads.activation_memory import measure_footprint
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
-from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
-from simdist.workloads.flops import PassCost, cost_of
-from simdist.workloads.partition import Partition, PartitionSetting
+from simdist.workloads.decoder_task import BaseDecoderTask
+from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import ResidualStream
-from simdist.workloads.stages import Layer, run_layers
-from simdist.workloads.workload import Footprint, ParamSpec, Role, Size, Task, Unit, Workload, workloads
+from simdist.workloads.workload import ParamSpec, Role, Size, Workload, workloads
 
 #: Standard deviation of the initial weights, as in GPT-2.
 _STD = 0.02
-META = torch.device("meta")
 
 
 @workloads.register("decoder")
@@ -163,15 +156,13 @@ class Decoder(Workload):
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DecoderTask:
         # A dry run on the meta device needs no corpus.
-        text, notes = None, tuple[str, ...]()
+        text = None
         if device.type != "meta":
             corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
             corpus.check_vocabulary(self.vocabulary, "workload.vocabulary={}")
             corpus.check_length(self.context + 1)
-            text, notes = WindowSampler(corpus, self.context, self.batch, seed, device), corpus.notes
-        task = DecoderTask(self, text, seed, dtype, device)
-        task.notes = notes
-        return task
+            text = WindowSampler(corpus, self.context, self.batch, seed, device)
+        return DecoderTask(self, text, seed, dtype, device)
 
     def block_specs(self, prefix: str) -> tuple[ParamSpec, ...]:
         """Return the name (after ``prefix``), shape and optimizer role of one block's parameters, in forward order."""
@@ -215,27 +206,24 @@ class Decoder(Workload):
         return specs
 
 
-class DecoderTask(Task):
+class DecoderTask(BaseDecoderTask):
     """The ``decoder`` model with its corpus loaded. A batch is ``(tokens,)``, int64 [batch, context + 1].
 
     With ``text=None`` there is no corpus, so only cost estimates (``simdist plan``) are possible.
     """
 
+    unit = "tokens"
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(
         self, settings: Decoder, text: WindowSampler | None, seed: int, dtype: torch.dtype, device: torch.device
     ) -> None:
-        self.settings = settings
-        self.data_hash = "none (plan)" if text is None else text.sha256
-        self.unit = "tokens"
-        self.samples_per_step = settings.batch * settings.context
-        self.units = _units(settings)
-        self.validation: Sequence[tuple[Tensor]] = [] if text is None else text.validation(settings.validation_batches)
-        self._text = text
-        self._seed, self._dtype, self._device = seed, dtype, device
-        self.examples = None if text is None or settings.repeat else text.examples
-        self._tables = {dtype: _tables(settings, dtype, device)}
+        self.settings, self._seed = settings, seed
+        blocks = [settings.block_specs(f"blocks.{i}.") for i in range(settings.depth)]
+        shape = settings.batch, settings.context, settings.width
+        super().__init__(settings.root_specs(), blocks, shape, dtype, device)
+        if text is not None:
+            self._attach_text(text, settings.validation_batches, settings.repeat)
 
     def initial(self) -> dict[str, Tensor]:
         """Return GPT-2's initialization: normal with std 0.02, divided by sqrt(2 * depth) for residual projections."""
@@ -250,30 +238,6 @@ class DecoderTask(Task):
                 values = std * normal(spec.shape, self._seed, f"initial/{spec.name}")
             params[spec.name] = values.to(torch.float32).to(device=self._device, dtype=self._dtype)
         return params
-
-    def batch(self, slot: int, step: int) -> tuple[Tensor]:
-        assert self._text is not None, "a task built on the meta device has no corpus"
-        return (self._text.batch(slot, step),)
-
-    def split_data(self, partition: Partition, count: int) -> DataShards:
-        assert self._text is not None, "a task built on the meta device has no corpus"
-        return self._text.split_data(partition, count, lambda windows: (windows,))
-
-    def loss(self, params: dict[str, Tensor], batch: tuple[Tensor, ...]) -> Tensor:
-        """Return the mean next-token cross entropy, in nats."""
-        return run_layers(self.list_layers(), params, batch)
-
-    def list_layers(self) -> list[Layer]:
-        settings = self.settings
-        shape, root = (settings.batch, settings.context, settings.width), self.units[0].params
-        inputs = tuple(spec.name for spec in root if spec.role == "embedding")
-        outputs = tuple(spec.name for spec in root if spec.role != "embedding") + inputs[: settings.tied]
-        blocks = [
-            Layer(tuple(spec.name for spec in unit.params), partial(self._run_block, f"{unit.name}."), shape)
-            for unit in self.units[1:]
-        ]
-        embedding = Layer(inputs, lambda params, x, batch: _embed(settings, params, batch[0][:, :-1]), shape)
-        return [embedding, *blocks, Layer(outputs, self._run_head)]
 
     def describe_residual_stream(self) -> ResidualStream | None:
         if self.settings.experts or self.settings.qk_norm:
@@ -294,78 +258,22 @@ class DecoderTask(Task):
             read_tokens=lambda batch: batch[0][:, :-1],
         )
 
-    def _run_block(self, prefix: str, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
-        if x.dtype not in self._tables:
-            self._tables[x.dtype] = _tables(self.settings, x.dtype, self._device)
-        tables = self._tables[x.dtype]
-        run = _block(self.settings, tables, parts.make_unfused_attention(tables.mask))
-        return run(parts.select_params(params, prefix), x)
-
-    def _run_head(self, params: dict[str, Tensor], x: Tensor, batch: tuple[Tensor]) -> Tensor:
-        return parts.cross_entropy(_read_out(self.settings, params, x), batch[0][:, 1:], self.output_dtype)
-
-    def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
+    def _make_tables(self, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
         settings = self.settings
-        tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=META)
-        x = torch.empty(settings.batch, settings.context, settings.width, dtype=dtype, device=META, requires_grad=True)
-        tables = _tables(settings, dtype, META)
-        attend = parts.fused_attention if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
-        constants = [*tables, tokens]
-        root, block = (
-            {spec.name: spec.shape for spec in specs} for specs in (settings.root_specs(), settings.block_specs(""))
+        return parts.make_position_tables(settings.context, settings.head_size, settings.rotary_base, dtype, device)
+
+    def _embed(self, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
+        x = F.embedding(tokens, params["embed.weight"])
+        return x + params["positions.weight"][: x.shape[1]] if self.settings.positions == "learned" else x
+
+    def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
+        settings = self.settings
+        fused = x.is_meta and settings.attention == "fused"  # the fused kernel serves only to count costs
+        attend = parts.fused_attention if fused else parts.make_unfused_attention(tables.mask)
+        at = tables if settings.positions == "rotary" else None
+        return parts.transformer_block(
+            params, x, settings.heads, settings.kv, at, attend, active_experts=settings.active_experts
         )
 
-        outputs = []  # most training loops keep the logits alive until the next step
-
-        def head_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
-            outputs.append(_read_out(settings, params, x))
-            return parts.cross_entropy(outputs[-1], tokens, self.output_dtype)
-
-        first = measure_footprint(
-            lambda params, tokens: _embed(settings, params, tokens), root, tokens, dtype, constants
-        )
-        each = measure_footprint(_block(settings, tables, attend), block, x, dtype, constants, checkpointing)
-        last = measure_footprint(head_loss, root, x, dtype, constants)
-        return (first, *[each] * settings.depth, last._replace(held=float(outputs[0].nbytes)))
-
-
-def _tables(settings: Decoder, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
-    return parts.make_position_tables(settings.context, settings.head_size, settings.rotary_base, dtype, device)
-
-
-def _block(
-    settings: Decoder, tables: parts.PositionTables, attend: parts.Attention
-) -> Callable[[dict[str, Tensor], Tensor], Tensor]:
-    at = tables if settings.positions == "rotary" else None
-    block = partial(parts.transformer_block, heads=settings.heads, kv=settings.kv, at=at, attend=attend)
-    return partial(block, active_experts=settings.active_experts)
-
-
-def _embed(settings: Decoder, params: dict[str, Tensor], tokens: Tensor) -> Tensor:
-    """Return the token and position embeddings, [batch, context, width]."""
-    x = F.embedding(tokens, params["embed.weight"])
-    return x + params["positions.weight"][: x.shape[1]] if settings.positions == "learned" else x
-
-
-def _read_out(settings: Decoder, params: dict[str, Tensor], x: Tensor) -> Tensor:
-    """Return logits [batch, context, vocabulary]."""
-    return parts.apply_norm(x, params, "norm") @ params["embed.weight" if settings.tied else "head.weight"].mT
-
-
-def _units(settings: Decoder) -> tuple[Unit, ...]:
-    """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
-    x = torch.empty(1, settings.context, settings.width, device=META, requires_grad=True)
-    targets = torch.empty(1, settings.context, dtype=torch.int64, device=META)
-    tables = _tables(settings, torch.float32, META)
-    attend = parts.fused_attention if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
-
-    def count_cost(function: Callable[[dict[str, Tensor], Tensor], Tensor], specs: Sequence[ParamSpec]) -> PassCost:
-        shapes = {spec.name: spec.shape for spec in specs}
-        before = [spec.name for spec in specs if spec.role == "embedding"]
-        return cost_of(function, shapes, x, before).times(settings.batch)
-
-    root = settings.root_specs()
-    block = count_cost(_block(settings, tables, attend), settings.block_specs(""))
-    blocks = (block.unit(f"blocks.{i}", settings.block_specs(f"blocks.{i}.")) for i in range(settings.depth))
-    root_cost = count_cost(lambda params, x: parts.cross_entropy(_read_out(settings, params, x), targets), root)
-    return (root_cost.unit("root", root), *blocks)
+    def _read_out(self, params: dict[str, Tensor], x: Tensor) -> Tensor:
+        return parts.apply_norm(x, params, "norm") @ params["embed.weight" if self.settings.tied else "head.weight"].mT

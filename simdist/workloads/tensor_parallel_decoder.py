@@ -10,10 +10,9 @@ saved for backward, and selective checkpointing saves the outputs of reduce-scat
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
-from typing import Any, NoReturn
+from math import prod
+from typing import NoReturn
 
 import torch
 import torch.nn.functional as F
@@ -22,12 +21,10 @@ from torch import Tensor
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
 from simdist.workloads import decoder_blocks as parts
-from simdist.workloads.activation_memory import measure_footprint
-from simdist.workloads.decoder import META, Decoder
-from simdist.workloads.flops import cost_of
-from simdist.workloads.stages import Layer
+from simdist.workloads.decoder import Decoder
+from simdist.workloads.decoder_task import META, BaseDecoderTask
 from simdist.workloads.tensor_split import SegmentCollectives, TensorCollective, TensorSplit
-from simdist.workloads.workload import Footprint, ParamSpec, Task, Unit
+from simdist.workloads.workload import Footprint, ParamSpec
 
 #: The dimension along which each layer's weight is split, or None if every worker stores all of it. A bias is split
 #: only with the rows.
@@ -42,7 +39,7 @@ _LOSS_STATISTICS = ("loss.max", "loss.sum_exp", "loss.target")
 _STREAM_ACCESSES = 2 * (2 + 3), 2 * (3 + 3)
 
 
-class TensorParallelDecoder(Task):
+class TensorParallelDecoder(BaseDecoderTask):
     """The part of a decoder that one of ``size`` workers stores and computes. It has no data and cannot be trained.
 
     A vocabulary that ``size`` does not divide is padded.
@@ -67,33 +64,19 @@ class TensorParallelDecoder(Task):
     ) -> None:
         _check_divisible(settings, size, sequence_parallel)
         self.settings, self.output_dtype = settings, output_dtype
-        self._size, self._dtype, self._window = size, dtype, window
+        self._size, self._window, self.unit = size, window, "tokens"
         #: The number of parts into which the residual stream is split.
         self._stream_parts = size if sequence_parallel else 1
-        self._stream_shape = settings.batch, settings.context // self._stream_parts, settings.width
-        self._root = tuple(map(self._split_param, settings.root_specs()))
-        self._block = tuple(map(self._split_param, settings.block_specs("")))
-        self.data_hash, self.unit, self.validation = "none (plan)", "tokens", []
-        self.samples_per_step = settings.batch * settings.context
-        self.units = self._build_units()
+        shape = settings.batch, settings.context // self._stream_parts, settings.width
+        root = tuple(map(self._split_param, settings.root_specs()))
+        block = tuple(map(self._split_param, settings.block_specs("")))
+        blocks = [tuple(replace(spec, name=f"blocks.{i}.{spec.name}") for spec in block) for i in range(settings.depth)]
+        super().__init__(root, blocks, shape, dtype, META)
         self.tensor_split = self._describe_split()
 
     def initial(self) -> dict[str, Tensor]:
         specs = (spec for unit in self.units for spec in unit.params)
         return {spec.name: torch.empty(spec.shape, dtype=self._dtype, device=META) for spec in specs}
-
-    def batch(self, slot: int, step: int) -> NoReturn:
-        _refuse_values()
-
-    def loss(self, params: dict[str, Tensor], batch: Any) -> NoReturn:
-        _refuse_values()
-
-    def list_layers(self) -> list[Layer]:
-        inputs = tuple(spec.name for spec in self._root if spec.role == "embedding")
-        outputs = tuple(spec.name for spec in self._root if spec.role != "embedding") + inputs[: self.settings.tied]
-        blocks = (tuple(spec.name for spec in unit.params) for unit in self.units[1:])
-        layers = [Layer(names, _refuse_values, self._stream_shape) for names in (inputs, *blocks)]
-        return [*layers, Layer(outputs, _refuse_values)]
 
     def describe_residual_stream(self) -> NoReturn:
         raise InputError(
@@ -102,24 +85,11 @@ class TensorParallelDecoder(Task):
         )
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
-        settings, tables = self.settings, self._make_tables(dtype)
-        tokens = torch.empty(settings.batch, settings.context, dtype=torch.int64, device=META)
-        x = torch.empty(self._stream_shape, dtype=dtype, device=META, requires_grad=True)
-        root, block = ({spec.name: spec.shape for spec in specs} for specs in (self._root, self._block))
-        constants = [*tables, tokens]
-        logits = []  # most training loops keep them alive until the next step
-
-        def compute_loss(params: dict[str, Tensor], x: Tensor) -> Tensor:
-            logits.append(self._compute_logits(params, x))
-            return parts.cross_entropy(logits[-1], tokens, self.output_dtype)
-
-        first = measure_footprint(self._embed, root, tokens, dtype, constants)
-        each = measure_footprint(self._make_block(tables), block, x, dtype, constants, checkpointing)
+        first, *blocks, last = super().footprints(dtype, checkpointing)
         if checkpointing == "selective" and self._stream_parts > 1:
-            scattered = 2 * x.nbytes
-            each = each._replace(forward=each.forward + scattered, kept=each.kept + scattered)
-        last = measure_footprint(compute_loss, root, x, dtype, constants)
-        return (first, *[each] * settings.depth, last._replace(held=float(logits[0].nbytes)))
+            scattered = 2 * prod(self._stream_shape) * dtype.itemsize
+            blocks = [each._replace(forward=each.forward + scattered, kept=each.kept + scattered) for each in blocks]
+        return (first, *blocks, last)
 
     def _split_param(self, spec: ParamSpec) -> ParamSpec:
         layer = spec.name.rpartition(".")[0]
@@ -130,20 +100,6 @@ class TensorParallelDecoder(Task):
             )
         dim = _SPLIT_DIMS[layer]
         return replace(spec, shape=tuple(-(-n // self._size) if i == dim else n for i, n in enumerate(spec.shape)))
-
-    def _build_units(self) -> tuple[Unit, ...]:
-        """Return the root FSDP unit and one per block, with FLOPs counted on one sequence and scaled to the batch."""
-        settings = self.settings
-        x = torch.empty(1, *self._stream_shape[1:], device=META, requires_grad=True)
-        root_shapes, block_shapes = ({spec.name: spec.shape for spec in specs} for specs in (self._root, self._block))
-        embeddings = [spec.name for spec in self._root if spec.role == "embedding"]
-        root = cost_of(self._compute_logits, root_shapes, x, embeddings).times(settings.batch)
-        block = cost_of(self._make_block(self._make_tables(torch.float32)), block_shapes, x).times(settings.batch)
-        blocks = (
-            block.unit(f"blocks.{i}", tuple(replace(spec, name=f"blocks.{i}.{spec.name}") for spec in self._block))
-            for i in range(settings.depth)
-        )
-        return (root.unit("root", self._root), *blocks)
 
     def _describe_split(self) -> TensorSplit:
         tokens, sequence_parallel = self.samples_per_step, self._stream_parts > 1
@@ -174,22 +130,16 @@ class TensorParallelDecoder(Task):
         names = (spec.name for unit in self.units for spec in unit.params)
         return TensorSplit(self._size, segments, frozenset(name for name in names if name.split(".")[-2] in layers))
 
-    def _make_tables(self, dtype: torch.dtype) -> parts.PositionTables:
+    def _make_tables(self, dtype: torch.dtype, device: torch.device) -> parts.PositionTables:
         settings = self.settings
-        return parts.make_position_tables(settings.context, settings.head_size, settings.rotary_base, dtype, META)
+        return parts.make_position_tables(settings.context, settings.head_size, settings.rotary_base, dtype, device)
 
-    def _make_block(self, tables: parts.PositionTables) -> Callable[[dict[str, Tensor], Tensor], Tensor]:
+    def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
         settings = self.settings
         attend = self._attend if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
-        return partial(
-            parts.transformer_block,
-            heads=settings.heads // self._size,
-            kv=settings.kv // self._size,
-            at=tables if settings.positions == "rotary" else None,
-            attend=attend,
-            gather=self._gather,
-            scatter=self._scatter,
-        )
+        heads, kv = settings.heads // self._size, settings.kv // self._size
+        at = tables if settings.positions == "rotary" else None
+        return parts.transformer_block(params, x, heads, kv, at, attend, self._gather, self._scatter)
 
     def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         if self._window is not None:
@@ -200,7 +150,7 @@ class TensorParallelDecoder(Task):
         x = F.embedding(tokens, params["embed.weight"])
         return self._scatter(x + params["positions.weight"][: x.shape[1]] if "positions.weight" in params else x)
 
-    def _compute_logits(self, params: dict[str, Tensor], x: Tensor) -> Tensor:
+    def _read_out(self, params: dict[str, Tensor], x: Tensor) -> Tensor:
         """Return this worker's logits, [batch, context, vocabulary / size]."""
         head = params["embed.weight" if self.settings.tied else "head.weight"]
         return self._gather(parts.apply_norm(x, params, "norm")) @ head.mT
@@ -226,7 +176,3 @@ def _check_divisible(settings: Decoder, size: int, sequence_parallel: bool) -> N
             f"mesh.tensor: got {size} with workload.context {settings.context}; expected a divisor of "
             f"{settings.context}, or mesh.sequence_parallel: false"
         )
-
-
-def _refuse_values(*_: object) -> NoReturn:
-    raise AssertionError("a tensor-parallel decoder is only planned, so it computes no values")

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from torch.utils.flop_counter import FlopCounterMode
 
 from simdist.workloads import ByteGPT
-from simdist.workloads.byte_gpt import ByteGPTTask, _attend, _block, _tables
+from simdist.workloads.byte_gpt import ByteGPTTask, _attend
 from simdist.workloads.data.corpus import load_corpus
 from simdist.workloads.decoder_blocks import apply_rotary
 
@@ -56,25 +56,24 @@ def test_first_loss_is_near_that_of_guessing(task: ByteGPTTask) -> None:
 
 
 def test_a_block_does_not_see_the_future(task: ByteGPTTask) -> None:
-    tables = _tables(TINY, torch.float64, CPU)
     x = torch.randn(1, TINY.context, TINY.width, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     changed = x.clone()
     changed[0, 12] += 1
-    y, z = (_block(TINY, tables, task.initial(), "blocks.1.", value) for value in (x, changed))
+    y, z = (task.list_layers()[2].forward(task.initial(), value, None) for value in (x, changed))
     assert torch.equal(y[:, :12], z[:, :12])
     assert (y[:, 12:] != z[:, 12:]).any(-1).all()
 
 
-def test_attention_is_that_of_torch() -> None:
+def test_attention_is_that_of_torch(task: ByteGPTTask) -> None:
     q, k, v = torch.randn(3, 2, 2, TINY.context, 16, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
-    mask = _tables(TINY, torch.float64, CPU).mask
+    mask = task._make_tables(torch.float64, CPU).mask
     expected = F.scaled_dot_product_attention(q, k, v, is_causal=True)
     torch.testing.assert_close(_attend(q, k, v, mask), expected, rtol=1e-9, atol=1e-12)
 
 
-def test_rotary_scores_depend_on_the_distance_alone() -> None:
+def test_rotary_scores_depend_on_the_distance_alone(task: ByteGPTTask) -> None:
     """The same query and key at every place: q_i k_j is a function of i - j."""
-    tables = _tables(TINY, torch.float64, CPU)
+    tables = task._make_tables(torch.float64, CPU)
     q, k = torch.randn(2, 1, 16, dtype=torch.float64, generator=torch.Generator().manual_seed(2))
     scores = apply_rotary(q.expand(TINY.context, -1), tables) @ apply_rotary(k.expand(TINY.context, -1), tables).mT
     torch.testing.assert_close(scores[1:, 1:], scores[:-1, :-1], rtol=1e-9, atol=1e-12)
