@@ -22,7 +22,7 @@ from simdist.exchange.variable_length import broadcast_payload, gather_payloads,
 from simdist.program import Axis, Worker
 from simdist.program.interception import intercept
 from simdist.program.offers import UniformCall
-from simdist.program.program import Program, Report
+from simdist.program.program import Program, ProgramWrapper, Report
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Offer, Reduce, ReduceScatter, Request
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ def support_variable_length(program: Program, wiring: WireCodecs) -> Program:
     return program
 
 
-class VariableLengthProgram(Program):
+class VariableLengthProgram(ProgramWrapper):
     """Wrapper that replaces a program's collectives on variable-length codecs by collectives of fixed size."""
 
     def __init__(self, program: Program, wiring: WireCodecs) -> None:
@@ -44,23 +44,11 @@ class VariableLengthProgram(Program):
         #: One wrapper per uniform function, because a dry run recognizes repeated calls by their function.
         self._uniform: dict[_AsyncFn, _AsyncFn] = {}
 
-    async def start(self, worker: Worker) -> Any:
-        return await self._program.start(worker)
-
     async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
         return await self._run(self._program.step(worker, state, step), worker, step)
 
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         return await self._run(self._program.parameters(worker, state), worker, 0)
-
-    def select_final_group(self, worker: Worker) -> Worker:
-        return self._program.select_final_group(worker)
-
-    def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        return self._program.over(worker, state, step, steps)
-
-    def held(self, worker: Worker, state: Any) -> dict[str, float]:
-        return self._program.held(worker, state)
 
     async def _run(self, coroutine: Coroutine[Any, Any, T], worker: Worker, step: int) -> T:
         def replace_request(request: Request) -> Coroutine[Any, Any, Tensor] | None:

@@ -11,7 +11,7 @@ from torch import Tensor
 from simdist.parallelism.job import Job
 from simdist.parallelism.layout import Layout, Values
 from simdist.program import Worker
-from simdist.program.program import Program, Report
+from simdist.program.program import Program, ProgramWrapper
 
 
 def blend_averages(averages: Sequence[Tensor], params: Sequence[Tensor], decay: float) -> list[Tensor]:
@@ -60,23 +60,11 @@ async def recompute_norm_statistics(job: Job, worker: Worker, params: Values, bu
     return {name: x.to(buffers[name].dtype) for name, x in zip(names, parts, strict=True)}
 
 
-class NormRecomputingProgram(Program):
+class NormRecomputingProgram(ProgramWrapper):
     """Wrapper that gives the final model of any program the batch norm statistics of its averaged parameters."""
 
     def __init__(self, program: Program, job: Job) -> None:
         self._program, self._job = program, job
-
-    async def start(self, worker: Worker) -> Any:
-        return await self._program.start(worker)
-
-    async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
-        return await self._program.step(worker, state, step)
-
-    def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        return self._program.over(worker, state, step, steps)
-
-    def held(self, worker: Worker, state: Any) -> dict[str, float]:
-        return self._program.held(worker, state)
 
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         job, model = self._job, await self._program.parameters(worker, state)

@@ -77,3 +77,33 @@ class Program(ABC):
         stacked workers.
         """
         return {"state": float(sum(worker.ops.own_bytes(x) for x in iter_tensors(state)))}
+
+
+class ProgramWrapper(Program):
+    """Base class for programs that pass their calls on to another one. They never pass on a :class:`Donation`."""
+
+    _program: Program
+
+    def _enter(self, worker: Worker) -> tuple[Program, Worker]:
+        """Return the program that ``worker`` runs, and the worker as that program sees it."""
+        return self._program, worker
+
+    async def start(self, worker: Worker) -> Any:
+        program, worker = self._enter(worker)
+        return await program.start(worker)
+
+    async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
+        program, worker = self._enter(worker)
+        return await program.step(worker, state, step)
+
+    def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
+        program, worker = self._enter(worker)
+        return program.over(worker, state, step, steps)
+
+    def held(self, worker: Worker, state: Any) -> dict[str, float]:
+        program, worker = self._enter(worker)
+        return program.held(worker, state)
+
+    def select_final_group(self, worker: Worker) -> Worker:
+        program, worker = self._enter(worker)
+        return program.select_final_group(worker)

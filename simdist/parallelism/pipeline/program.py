@@ -11,10 +11,10 @@ from torch import Tensor
 from simdist.parallelism.job import Job
 from simdist.parallelism.pipeline.assembly import assemble_buffers, assemble_params
 from simdist.program import Worker
-from simdist.program.program import Program, Report
+from simdist.program.program import Program, ProgramWrapper
 
 
-class StagedProgram(Program):
+class StagedProgram(ProgramWrapper):
     """Runs one program per stage, each on a mesh of only that stage's replicas and shards.
 
     With tensor parallelism, each slice of a stage, or of a model without stages, has such a mesh.
@@ -31,26 +31,6 @@ class StagedProgram(Program):
     def _enter(self, worker: Worker) -> tuple[Program, Worker]:
         within = worker.within_stage(self._mesh)
         return self._programs[within.mesh.stages.index or 0], within
-
-    async def start(self, worker: Worker) -> Any:
-        program, worker = self._enter(worker)
-        return await program.start(worker)
-
-    async def step(self, worker: Worker, state: Any, step: int) -> tuple[Any, Report]:
-        program, worker = self._enter(worker)
-        return await program.step(worker, state, step)
-
-    def over(self, worker: Worker, state: Any, step: int, steps: int) -> bool:
-        program, worker = self._enter(worker)
-        return program.over(worker, state, step, steps)
-
-    def held(self, worker: Worker, state: Any) -> dict[str, float]:
-        program, worker = self._enter(worker)
-        return program.held(worker, state)
-
-    def select_final_group(self, worker: Worker) -> Worker:
-        program, worker = self._enter(worker)
-        return program.select_final_group(worker)
 
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
         program, worker = self._enter(worker)
