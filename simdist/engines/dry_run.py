@@ -20,14 +20,14 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from simdist.codecs import payload_bytes
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.engines.block_collectives import LocalGroups
 from simdist.engines.codec_costs import PayloadSize
-from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.collective_ops import chunk_length
 from simdist.engines.engine import LocalEngine
 from simdist.engines.inline import SingleWorkerOps, inline_worker
-from simdist.engines.lockstep import Resolver, group_by_phase
+from simdist.engines.lockstep import Resolver, resolve_wave
 from simdist.engines.payload_encoding import GroupRanks
 from simdist.program import MeshShape, Worker
 from simdist.program.meta_shape_cache import MetaShapeCache
@@ -112,16 +112,11 @@ class MetaResolver(Resolver):
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
-        answers: list[Any] = []
-        ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
-        for request in wave:
-            if isinstance(request, COLLECTIVES):
-                ops.append(self._descriptors(request))
-                answers.append(request.tensor.new_empty(collective_output_shape(request)))
-            else:
-                ops.append((describe_local(request),))
-                answers.append(None)
-        return [tuple(answers)], group_by_phase(ops)
+        return resolve_wave(wave, self._execute)
+
+    def _execute(self, request: Collective) -> tuple[Tensor, Sequence[CollectiveOp]]:
+        ops = self._descriptors(request)
+        return request.tensor.new_empty(collective_output_shape(request)), ops
 
     def _descriptors(self, request: Collective) -> Sequence[CollectiveOp]:
         if not isinstance(request, AllGather) or request.label.purpose != "param_gather":

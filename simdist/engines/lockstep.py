@@ -29,7 +29,7 @@ from simdist.machine.allocator import raise_allocator_thresholds
 from simdist.machine.gc_control import disable_full_gc
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Donation, Program
-from simdist.program.requests import Request, Wave
+from simdist.program.requests import Collective, Request, Wave
 from simdist.program.state_serialization import find_device, from_plain, to_plain
 
 #: Called after every wave with the step's descriptors so far. A paced run sleeps here to delay transfers.
@@ -71,6 +71,16 @@ def group_by_phase(items: Sequence[Sequence[CollectiveOp | ComputeOp | SleepOp]]
     """Transpose per-request lists of operations into phases: all first operations, then all second operations."""
     phases = zip_longest(*items)
     return tuple(wave for phase in phases if (wave := tuple(op for op in phase if op is not None)))
+
+
+def resolve_wave(
+    wave: Wave, execute: Callable[[Collective], tuple[Any, Sequence[CollectiveOp]]]
+) -> tuple[list[tuple[Any, ...]], StepOps]:
+    """Resolve the wave of a process's only coroutine. ``execute`` returns a collective's result and timing records."""
+    results: list[tuple[Any, Sequence[CollectiveOp | ComputeOp | SleepOp]]] = [
+        execute(one) if isinstance(one, COLLECTIVES) else (None, (describe_local(one),)) for one in wave
+    ]
+    return [tuple(answer for answer, _ in results)], group_by_phase([ops for _, ops in results])
 
 
 class BlockResolver(Resolver):

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import payload_bytes
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.engines.codec_costs import PayloadSize
-from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.gradients import ChunkSizer
@@ -28,7 +28,7 @@ from simdist.engines.collective_ops import (
     stacked_sum,
 )
 from simdist.engines.forward_backward import evaluate_batches
-from simdist.engines.lockstep import Resolver, group_by_phase
+from simdist.engines.lockstep import Resolver, resolve_wave
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import Axis, Mesh, MeshShape, Worker
@@ -57,18 +57,13 @@ class StackedResolver(Resolver):
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
-        answers: list[Any] = []
-        ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
-        for request in wave:
-            if isinstance(request, COLLECTIVES):
-                coder = self.coder_for(request)
-                answer, sent = self.collective(request, coder)
-                ops.append(coder.ops(sent))
-                answers.append(answer)
-            else:
-                ops.append((describe_local(request),))
-                answers.append(None)
-        return [tuple(answers)], group_by_phase(ops)
+        return resolve_wave(wave, self.execute)
+
+    def execute(self, request: Collective) -> tuple[Tensor, Sequence[CollectiveOp]]:
+        """Execute one collective with its codec, and return its result and its timing records."""
+        coder = self.coder_for(request)
+        answer, sent = self.collective(request, coder)
+        return answer, coder.ops(sent)
 
     def coder_for(self, request: Collective) -> RequestCodec:
         """Return the :class:`RequestCodec` for ``request`` in the current step."""

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
-from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
+from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.replica_all_reduce import ReplicaAllReduce, find_block_replicas
@@ -25,7 +25,7 @@ from simdist.engines.cohort.stacked import LEADING_DIMS, StackedOps, StackedReso
 from simdist.engines.collective_ops import stacked_chunks
 from simdist.engines.ipc.base import Exchange
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
-from simdist.engines.lockstep import PendingCollective, Resolver, exchange_collectives, group_by_phase
+from simdist.engines.lockstep import PendingCollective, Resolver, exchange_collectives, resolve_wave
 from simdist.engines.payload_encoding import RequestCodec
 from simdist.errors import InputError
 from simdist.program import Axis, Mesh, MeshShape, Worker
@@ -75,30 +75,19 @@ class StackedBlockResolver(Resolver):
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
         self.inside.step = self.step
-        results: list[Any] = []
         parts: list[PendingCollective] = []
-        ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
-        for request in wave:
-            if not isinstance(request, COLLECTIVES):
-                ops.append((describe_local(request),))
-                results.append(None)
-                continue
-            coder = self.inside.coder_for(request)
+
+        def start(request: Collective) -> tuple[Any, Sequence[CollectiveOp]]:
             if request.axis.size == self.shape.size(request.axis.name):
-                answer, sent = self.inside.collective(request, coder)
-                ops.append(coder.ops(sent))
-                results.append(answer)
-            else:
-                crossing = self._start_cross_block(request, coder)
-                part = crossing.part if isinstance(crossing, _CrossBlockCollective) else crossing
-                parts.append(part)
-                ops.append(part.ops)
-                results.append(crossing)
-        if not parts:
-            return [tuple(results)], group_by_phase(ops)
-        arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave))
-        answers = [self._complete(result, arrived) for result in results]
-        return [tuple(answers)], group_by_phase(ops)
+                return self.inside.execute(request)
+            crossing = self._start_cross_block(request, self.inside.coder_for(request))
+            part = crossing.part if isinstance(crossing, _CrossBlockCollective) else crossing
+            parts.append(part)
+            return crossing, part.ops
+
+        (results,), ops = resolve_wave(wave, start)
+        arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave)) if parts else {}
+        return [tuple(self._complete(result, arrived) for result in results)], ops
 
     def finish(self) -> None:
         self.exchange.barrier(WaveHeader(self.step, END_OF_STEP))
