@@ -78,36 +78,27 @@ class TreeSum:
     It stores one partial sum per tree level. The result is bitwise equal to :func:`stacked_sum` for any chunking.
 
     Attributes:
-        waiting: Subtrees ``(low, high, sum)`` whose siblings have not been added yet.
+        waiting: The sums of the subtrees whose siblings have not been added yet.
     """
 
     def __init__(self, members: int) -> None:
         self.members = members
-        self.waiting: list[tuple[int, int, Tensor]] = []
+        self.waiting: dict[Subtree, Tensor] = {}
 
     def add(self, values: Tensor) -> None:
         """Add the values of the next ranks, ``[chunk_size, ...]``."""
-        first = self.waiting[-1][1] if self.waiting else 0
+        first = max((high for _, high in self.waiting), default=0)
         for low, high in covering_subtrees(0, self.members, first, first + len(values)):
             rows = values[low - first : high - first]
             # Copy a single row, since a view would keep the whole chunk in memory.
-            self.waiting.append((low, high, rows[0].clone() if high - low == 1 else stacked_sum(rows, 0)[0]))
-            while len(self.waiting) > 1 and self._siblings():
-                (low, _, left), (_, high, right) = self.waiting[-2:]
-                self.waiting[-2:] = [(low, high, left + right)]
-
-    def _siblings(self) -> bool:
-        """Return whether the last two partial sums are children of the same tree node."""
-        (low, middle, _), (_, high, _) = self.waiting[-2:]
-        # A left child has a power-of-two size and is aligned to twice that size. Only the last right child is smaller.
-        count = middle - low
-        return low % (2 * count) == 0 and (high - middle == count or high == self.members)
+            self.waiting[low, high] = rows[0].clone() if high - low == 1 else stacked_sum(rows, 0)[0]
+            complete = covering_subtrees(0, self.members, 0, high)
+            self.waiting = {node: combine_subtree_sums(*node, self.waiting) for node in complete}
 
     def total(self) -> Tensor:
         """Return the sum over all ranks."""
-        ((low, high, total),) = self.waiting
-        assert (low, high) == (0, self.members), "all ranks must be added first"
-        return total
+        assert (0, self.members) in self.waiting, "all ranks must be added first"
+        return self.waiting[0, self.members]
 
 
 def select_chunk(x: Tensor, dim: int, index: int, size: int) -> Tensor:
