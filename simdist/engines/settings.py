@@ -62,14 +62,8 @@ class EngineSettings(Settings):
             )
         if self.name == "ray":
             return self
-        given = {
-            "actors": self.actors,
-            "workers_per_actor": self.workers_per_actor,
-            "retries": self.retries,
-            "ports": self.ports,
-        }
-        for key, value in given.items():
-            if value is not None:
+        for key in ("actors", "workers_per_actor", "retries", "ports"):
+            if (value := getattr(self, key)) is not None:
                 raise ValueError(f"got {key} {value} with engine {self.name!r}; expected it only with name 'ray'")
         if self.block != "inline":
             raise ValueError(

@@ -9,7 +9,7 @@ units in one call.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -154,18 +154,6 @@ class Reduction:
                 full-model gradients.
             worker: The calling worker, labeled with the purpose of the transfer.
         """
-        return await self._cross(crossings, memories, worker, step, whole=self.chosen.whole and not self.deferred)
-
-    async def _cross(
-        self,
-        crossings: Mapping[tuple[Piece, ...], PendingReduction],
-        memories: CompressionStates,
-        worker: Worker,
-        step: int,
-        *,
-        whole: bool,
-    ) -> tuple[Values, CompressionStates]:
-        """Run the pending reductions and then, if ``whole`` is set, the aggregation of full-model gradients."""
         values: Values = {}
         new: CompressionStates = {}
         # Issue the all-reduces first, so that a cohort computes the unreduced gradients in the same backward pass.
@@ -174,7 +162,7 @@ class Reduction:
             for means, states in await together(*(crossing() for crossing in chosen)):
                 values |= means
                 new |= states
-        if whole:
+        if self.chosen.whole and not self.deferred:
             pieces = [piece for buffer in crossings for piece in buffer if self.compressed("replicas", piece)]
             compared = {piece: values[piece.name] for piece in pieces}
             values |= await self._compress("replicas", compared, memories, new, worker, step)
@@ -197,7 +185,7 @@ class Reduction:
             for buffer in unit.buffers:
                 shards = {piece.name: values[piece.name] for piece in buffer}
                 crossings[buffer] = partial(self._compressed, buffer, shards, memories, {}, on_wire, step)
-        return await self._cross(crossings, memories, worker.labelled(purpose), step, whole=self.chosen.whole)
+        return await replace(self, deferred=False).over_replicas(crossings, memories, worker.labelled(purpose), step)
 
     async def _plain(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> tuple[Values, CompressionStates]:
         return await self.layout.average_buffer(buffer, flat, worker), {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from math import prod
 
 import torch
@@ -25,7 +24,7 @@ async def assemble_params(worker: Worker, stage: StageTask, params: Values) -> V
         whole |= {
             name: x.view(by_name[name]) for name, x in zip(by_name, row[: sum(numels)].split(numels), strict=True)
         }
-    return _in_order(whole, [param.name for unit in stage.split.whole.units for param in unit.params])
+    return {param.name: whole[param.name] for unit in stage.split.whole.units for param in unit.params} | whole
 
 
 async def assemble_buffers(worker: Worker, stage: StageTask, buffers: Values) -> Values:
@@ -35,7 +34,3 @@ async def assemble_buffers(worker: Worker, stage: StageTask, buffers: Values) ->
         for name in sorted(whole.keys() & other.model.buffers):
             whole[name] = await stages.broadcast(buffers.get(name, whole[name]), other.index)
     return whole
-
-
-def _in_order(values: Mapping[str, torch.Tensor], names: Sequence[str]) -> Values:
-    return {name: values[name] for name in names} | dict(values)

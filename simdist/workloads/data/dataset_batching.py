@@ -69,13 +69,7 @@ class DatasetBatches:
         validation_batches: int,
         token_collate: Collate | None = None,
     ) -> None:
-        self._path, self._seed, self._batch, self._collate, self._ready = (
-            path,
-            seed,
-            batch,
-            collate,
-            self._move_and_cast,
-        )
+        self._path, self._seed, self._batch, self._collate = path, seed, batch, collate
         self._dtype, self._device = dtype, device
         self._cast: set[torch.dtype] = set()
         #: Exception type for dataset failures: InputError during setup, RunError afterwards.
@@ -172,7 +166,7 @@ class DatasetBatches:
     def _batch_of(self, index: Sequence[int], keys: Sequence[str]) -> Any:
         if self._tensors is not None:
             indices = torch.tensor(index)
-            return tree_map(self._ready, tuple(tensor[indices] for tensor in self._tensors))
+            return tree_map(self._move_and_cast, tuple(tensor[indices] for tensor in self._tensors))
         before = self._generators.states()
         batch = self._load_and_collate(index, keys)
         after = self._generators.states()
@@ -183,7 +177,7 @@ class DatasetBatches:
                 raise self._nondeterminism_error(
                     "the dataset or its collate function draws from its own random generator"
                 )
-        return tree_map(lambda x: self._ready(x) if isinstance(x, Tensor) else x, batch)
+        return tree_map(lambda x: self._move_and_cast(x) if isinstance(x, Tensor) else x, batch)
 
     def _load_and_collate(self, index: Sequence[int], keys: Sequence[str]) -> Any:
         """Load and collate the examples at ``index``, seeding the global RNGs from each one's string in ``keys``."""

@@ -72,7 +72,7 @@ class TensorBatches:
         training, validation = split_indices(len(tensors[0]), validation_fraction, validation_batches)
         self.sha256 = hash_tensors(tensors)
         self.examples = len(training)
-        ready = tuple(_cast(tensor, dtype) for tensor in tensors)
+        ready = tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in tensors)
         self._training = tuple(tensor[training].to(device) for tensor in ready)
         self._seed, self._batch, self._device = seed, batch, device
         self.validation = [tuple(tensor[index].to(device) for tensor in ready) for index in validation]
@@ -100,7 +100,3 @@ def hash_tensors(tensors: tuple[Tensor, ...]) -> str:
         digest.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())
         digest.update(tensor.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()
-
-
-def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype) if tensor.is_floating_point() else tensor

@@ -23,6 +23,10 @@ class LossCaller:
     ``loss(module(**rest), batch[target])``. Without a loss function, the module receives the whole batch as positional
     or keyword arguments and must return the loss. ``to_arguments``, if given, first converts each batch to one of these
     forms.
+
+    Attributes:
+        function: The user's loss function, or None if the module returns the loss.
+        target: The key of the target in dict batches, if the user named one.
     """
 
     def __init__(
@@ -34,18 +38,8 @@ class LossCaller:
         to_arguments: Callable[[Any], Any] | None = None,
     ) -> None:
         self._to_arguments = to_arguments
-        self._module, self._model, self._path, self._target = module, model, loss, target
-        self._loss = None if loss is None else _resolve_loss(loss)
-
-    @property
-    def function(self) -> Callable[..., Any] | None:
-        """The user's loss function, or None if the module returns the loss."""
-        return self._loss
-
-    @property
-    def target(self) -> str | None:
-        """The key of the target in dict batches, if the user named one."""
-        return self._target
+        self._module, self._model, self._path, self.target = module, model, loss, target
+        self.function = None if loss is None else _resolve_loss(loss)
 
     def loss(self, called: Callable[..., Any], batch: Any) -> Tensor:
         """Return the loss of a batch.
@@ -58,14 +52,14 @@ class LossCaller:
         """
         if self._to_arguments is not None:
             batch = self._to_arguments(batch)
-        if self._loss is None:
+        if self.function is None:
             if isinstance(batch, Mapping):
                 return self._extract_loss(called(**batch))
             return self._extract_loss(called(*batch) if isinstance(batch, tuple) else called(batch))
         if isinstance(batch, Mapping):
             key = self._target_key(batch)
             rest = {name: x for name, x in batch.items() if name != key}
-            return self._check_scalar(self._loss(called(**rest), batch[key]))
+            return self._check_scalar(self.function(called(**rest), batch[key]))
         if not isinstance(batch, tuple) or len(batch) < 2:
             got = f"{len(batch)} tensor(s)" if isinstance(batch, tuple) else f"a {type(batch).__name__}"
             raise InputError(
@@ -73,23 +67,23 @@ class LossCaller:
                 "workload.loss null for a module that returns its loss"
             )
         *inputs, target = batch
-        return self._check_scalar(self._loss(called(*inputs), target))
+        return self._check_scalar(self.function(called(*inputs), target))
 
     def find_target(self, batch: Any) -> Any:
         """Return the target of a batch, or None if it has none."""
         if self._to_arguments is not None:
             batch = self._to_arguments(batch)
         if isinstance(batch, Mapping):
-            return next((batch[key] for key in (self._target, *DEFAULT_TARGET_KEYS) if key in batch), None)
+            return next((batch[key] for key in (self.target, *DEFAULT_TARGET_KEYS) if key in batch), None)
         return batch[-1] if isinstance(batch, tuple) and len(batch) > 1 else None
 
     def _target_key(self, batch: Mapping[str, Any]) -> str:
-        if self._target is not None:
-            if self._target not in batch:
+        if self.target is not None:
+            if self.target not in batch:
                 raise InputError(
-                    f"workload.target: got {self._target!r}; expected a key of the batch: {', '.join(map(str, batch))}"
+                    f"workload.target: got {self.target!r}; expected a key of the batch: {', '.join(map(str, batch))}"
                 )
-            return self._target
+            return self.target
         present = [key for key in DEFAULT_TARGET_KEYS if key in batch]
         if len(present) != 1:
             raise InputError(
