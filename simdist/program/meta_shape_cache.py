@@ -73,16 +73,24 @@ class MetaShapeCache:
         return result
 
 
-class MetaShapeMode(TorchDispatchMode):
-    """Dispatch mode that caches operators on meta tensors, for passes with autograd. Enter it before other modes."""
+class EagerDispatchMode(TorchDispatchMode):
+    """Base class for dispatch modes that do not import torch's compiler, which takes over a second per process."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
-        self._cache = MetaShapeCache(below_autograd=True)
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # otherwise torch imports the compiler
+        # If True, torch wraps __torch_dispatch__ in torch._dynamo.disable, which imports the compiler.
+        return False
+
+
+class MetaShapeMode(EagerDispatchMode):
+    """Dispatch mode that caches operators on meta tensors, for passes with autograd. Enter it before other modes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cache = MetaShapeCache(below_autograd=True)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return self._cache.call(func, args, kwargs or {})

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
 from simdist.compute_types import Checkpointing
+from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.workloads.flops import storage_of, tensors_in
 from simdist.workloads.fused_kernel_memory import FusedKernels
 from simdist.workloads.workload import Footprint
@@ -60,7 +60,7 @@ class _SelectivePolicy:
         return CheckpointPolicy.MUST_SAVE if save else CheckpointPolicy.PREFER_RECOMPUTE
 
 
-class LiveMemoryTracker(TorchDispatchMode):
+class LiveMemoryTracker(EagerDispatchMode):
     """Dispatch mode that tracks the total size of live tensor storages.
 
     Args:
@@ -72,14 +72,10 @@ class LiveMemoryTracker(TorchDispatchMode):
     """
 
     def __init__(self, exempt: Iterable[Tensor] = ()) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        super().__init__()
         self.live_bytes = 0
         self.peak = 0
         self._seen = {storage_of(x) for x in exempt}
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # see FlopCounter
 
     def reset_peak(self) -> None:
         """Reset the peak to the currently allocated bytes."""

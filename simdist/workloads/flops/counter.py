@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
+from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
@@ -50,7 +50,7 @@ def zero_flops(op: Any) -> float:
     return 0.0
 
 
-class FlopCounter(TorchDispatchMode):
+class FlopCounter(EagerDispatchMode):
     """Dispatch mode that sums the FLOPs of all operations run inside it.
 
     Operations without a built-in formula fall back to the registry of ``torch.utils.flop_counter``, where users can
@@ -72,7 +72,7 @@ class FlopCounter(TorchDispatchMode):
     """
 
     def __init__(self, owner: Callable[[], int] = lambda: 0, again: bool = False) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        super().__init__()
         self.by_owner: dict[int, float] = defaultdict(float)
         self.spared: dict[int, float] = defaultdict(float)
         self._matmul_counts: dict[int, int] = defaultdict(int)
@@ -91,11 +91,6 @@ class FlopCounter(TorchDispatchMode):
     def flops(self) -> float:
         """Total FLOPs over all owners."""
         return sum(self.by_owner.values())
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        # If True, torch wraps __torch_dispatch__ in torch._dynamo.disable, which imports the compiler.
-        return False
 
     def __enter__(self) -> FlopCounter:
         # The mode is re-entered while an operation is decomposed.

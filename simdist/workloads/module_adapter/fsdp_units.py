@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from simdist.program.forward_segment import ForwardSegment
+from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.workloads.flops import (
     Completions,
     FlopCounter,
@@ -291,17 +291,13 @@ def _find_used_submodules(module: nn.Module, names: Collection[str], run: Callab
     return reads.found
 
 
-class _StorageReadTracker(TorchDispatchMode):
+class _StorageReadTracker(EagerDispatchMode):
     """Dispatch mode that records which watched storages are read. View operations do not count as reads."""
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        super().__init__()
         self.watched: dict[int, str] = {}
         self.found: set[str] = set()
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # see FlopCounter
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from simdist.errors import InputError, SimdistError
+from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.objective import MicroBatch, RngKey
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.layout import ParamLayout, match_names
@@ -324,7 +324,7 @@ def user_generator_message(where: str) -> str:
     )
 
 
-class _BatchNormWrites(TorchDispatchMode):
+class _BatchNormWrites(EagerDispatchMode):
     """Dispatch mode that records the running statistics updated by batch norm.
 
     The update is otherwise undetectable on the meta device: there are no values, and the operator's schema declares no
@@ -332,12 +332,8 @@ class _BatchNormWrites(TorchDispatchMode):
     """
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+        super().__init__()
         self.written: set[Tensor] = set()
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # see FlopCounter
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten.native_batch_norm.default:
