@@ -88,12 +88,10 @@ class TeacherTask(Task):
 
     Attributes:
         optimum: The parameters that minimize the loss.
-        optimal_loss: The loss at the optimum, without noise and per-worker gradient offsets.
         root_a: Square roots of the loss's curvature matrices, [matrices, columns, columns].
     """
 
     joins = vectorises = True  # the loss is linear in a mean over samples
-    optimal_loss: float = 0.0
 
     def __init__(self, settings: Teacher, seed: int, dtype: torch.dtype, device: torch.device) -> None:
         self.settings = settings

@@ -335,11 +335,3 @@ assert counter.flops and not counter.unknown
 assert "torch._dynamo" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True)
-
-
-def test_bytes_that_units_move_are_there() -> None:
-    """Forward a Linear reads rows and weights and writes rows; at least twice that backward."""
-    found = measured(Net(in_order), NAMES)
-    forward, backward = found.bytes_moved["blocks.1"]
-    assert forward == 4 * (2 * BATCH * WIDTH + WIDTH * WIDTH)
-    assert backward >= 2 * forward

@@ -25,7 +25,7 @@ def test_gradient_is_exactly_error_times_a_without_noise() -> None:
 def test_loss_and_gradient_vanish_at_the_optimum() -> None:
     task = Teacher(noise=0.0).build(0, torch.float64, CPU)
     grads, loss = torch.func.grad_and_value(task.loss)(task.optimum, task.batch(0, 0))
-    assert loss.item() == task.optimal_loss == 0.0
+    assert loss.item() == 0.0
     assert all(not grad.any() for grad in grads.values())
 
 

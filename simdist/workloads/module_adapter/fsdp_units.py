@@ -42,14 +42,11 @@ class MeasuredUnits(NamedTuple):
         units: The root unit if it has parameters, then the other units in order of first call, then unused units.
         stretches: The forward pass in execution order, as uninterrupted pieces of the units' calls.
         notes: Messages for the user about uncounted operations and about batches that differ in cost.
-        bytes_moved: Bytes read and written by each unit's (forward, backward) operations. Fused kernels would move
-            less.
     """
 
     units: tuple[Unit, ...]
     stretches: tuple[ForwardSegment, ...]
     notes: tuple[str, ...]
-    bytes_moved: dict[str, tuple[float, float]]
 
     @property
     def calls(self) -> tuple[str, ...]:
@@ -110,7 +107,6 @@ def measure_units(
 
     differentiated = set[tuple[str, int]]().union(*(item.differentiated for item in passes))
     stretches = build_segments([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
-    read, written = mean(lambda item: item.read), mean(lambda item: item.written)
     needed, spared = mean(lambda item: item.needed), mean(lambda item: item.spared)
     work = {name: sum(item.forward_flops for item in stretches if item.unit == name) for name in present}
     numbered = {name: number for number, name in enumerate(params, 1)}
@@ -143,7 +139,6 @@ def measure_units(
         ),
         stretches,
         tuple(note for note in notes if note is not None),
-        {name: (read[name], written[name]) for name in present},
     )
 
 
@@ -158,8 +153,6 @@ class _PassStats(NamedTuple):
         flops: The (forward, backward) FLOPs of each forward part.
         needed: Forward FLOPs of each unit up to the last tensor saved for backward.
         spared: The FLOPs within ``needed`` that selective activation checkpointing does not recompute.
-        read: Bytes read and written by forward operations, per unit.
-        written: Bytes read and written by backward operations, per unit.
         completions: The points at which gradients became ready.
     """
 
@@ -172,8 +165,6 @@ class _PassStats(NamedTuple):
     flops: Mapping[CallPart, tuple[float, float]]
     needed: Mapping[str, float]
     spared: Mapping[str, float]
-    read: Mapping[str, float]
-    written: Mapping[str, float]
     completions: Completions
 
     def seen(self, stretches: Sequence[ForwardSegment]) -> RecordedBackward:
@@ -235,8 +226,6 @@ def _measure_pass(
         part_flops(forward.by_owner, backward.by_owner, tracker.parts, forward_parts),
         needed if saves else sum_by_unit(forward.by_owner, tracker.parts),
         spared,
-        sum_by_unit(forward.moved, tracker.parts),
-        sum_by_unit(backward.moved, tracker.parts),
         completions,
     )
 
