@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from simdist.compute_types import Checkpointing
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import MetaShapeMode
+from simdist.program.state_serialization import count_bytes
 from simdist.workloads.activation_memory import LiveMemoryTracker, with_checkpointing, with_fused_kernels
 from simdist.workloads.flops import as_written, storage_of, tensors_in
 from simdist.workloads.module_adapter.execution_order import segment_indices
@@ -53,7 +54,7 @@ def module_footprints(
     except Exception:  # a module that reads tensor values may raise anything
         return None
     # The batch stays in memory until the next one is loaded.
-    batch_bytes = sum(x.numel() * x.element_size() for x in tensors_in(batch))
+    batch_bytes = count_bytes(batch)
     first = first._replace(
         forward=first.forward + batch_bytes, kept=first.kept + batch_bytes, held=first.held + batch_bytes
     )
@@ -133,8 +134,7 @@ def _measure_footprints(
     live, outputs = _PartMemoryTracker(module, tracker), list[Any]()
     with ExitStack() as hooks:
         # Most training loops keep the model's output alive until the next step.
-        held = module.register_forward_hook(lambda _, args, output: outputs.append(output))
-        hooks.callback(held.remove)
+        hooks.enter_context(module.register_forward_hook(lambda _, args, output: outputs.append(output)))
         hooks.enter_context(tracker.track())
         with live:
             loss = run(module)

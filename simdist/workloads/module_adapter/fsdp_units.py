@@ -271,12 +271,8 @@ def _find_used_submodules(module: nn.Module, names: Collection[str], run: Callab
         for name in names:
             reads.watched.update((storage_of(x), name) for x in module.get_submodule(name).parameters())
 
-    hook = module.register_forward_pre_hook(watch)
-    try:
-        with reads:
-            run()
-    finally:
-        hook.remove()
+    with module.register_forward_pre_hook(watch), reads:
+        run()
     return reads.found
 
 

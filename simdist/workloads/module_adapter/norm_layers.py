@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -54,11 +54,8 @@ class _StatisticsCast:
 def replace_running_statistics(module: nn.Module) -> Iterator[list[str]]:
     """Make forward passes overwrite the running statistics of batch norm layers, and yield those buffers' names."""
     layers = {name: layer for name, layer in module.named_modules() if isinstance(layer, _BatchNorm)}
-    momenta = {name: layer.momentum for name, layer in layers.items()}
-    for layer in layers.values():
-        layer.momentum = 1.0
-    try:
+    with ExitStack() as restore:
+        for layer in layers.values():
+            restore.callback(setattr, layer, "momentum", layer.momentum)
+            layer.momentum = 1.0
         yield [f"{name}.{key}".lstrip(".") for name in layers for key in ("running_mean", "running_var")]
-    finally:
-        for name, layer in layers.items():
-            layer.momentum = momenta[name]

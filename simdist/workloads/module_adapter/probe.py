@@ -7,8 +7,8 @@ depend on how the workers are executed, and the emulation would not match real d
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -94,7 +94,6 @@ def probe_module(
     """
     module, layout = task.module, values.layout
     original_params = dict(module.named_parameters())
-    error_context = _UserErrorContext(settings)
     buffers = {key: x.detach().clone() for key, x in module.named_buffers()}
     carried = dict(buffers)
     trained = {part for part in start if layout.is_trainable(part)}
@@ -108,7 +107,7 @@ def probe_module(
     roles = None
     for micro in micros:
         with (
-            error_context.on(micro.data),
+            _report_user_errors(settings, micro.data),
             task.around(micro.draw, watched=on_meta) as rng_usage,
             statistics if on_meta else nullcontext(),
         ):
@@ -157,7 +156,7 @@ def probe_module(
         changing |= _check_modified_params(values, modified)
     generators = _check_repeatable(task, start, buffers, micros[0], losses[0]) if checks_user_code else {}
     if checks_user_code:
-        _try_eval(task, start, buffers, error_context)
+        _try_eval(task, start, buffers, settings)
     if task.joins and changing:
         raise InputError(
             f"workload.joins: got true for a module that updates its buffer {min(changing)!r} in every forward pass, "
@@ -275,19 +274,16 @@ def _check_repeatable(
 
 
 def _try_eval(
-    task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], error_context: _UserErrorContext
+    task: ProbedTask, params: dict[str, Tensor], buffers: dict[str, Tensor], settings: ModuleSettings
 ) -> None:
     """Evaluate one validation batch now, so that an error does not surface only at the first validation."""
+    hint = (
+        "; this happened in eval mode on validation data: expected a loss that also accepts the module's "
+        "output in eval mode"
+    )
     for batch in task.validation[:1]:
         if not any(x.is_meta for x in params.values()):
-            with (
-                error_context.on(
-                    batch[1],
-                    "; this happened in eval mode on validation data: expected a loss that also accepts the module's "
-                    "output in eval mode",
-                ),
-                torch.no_grad(),
-            ):
+            with _report_user_errors(settings, batch[1], hint), torch.no_grad():
                 task.judge(params, buffers, batch)
 
 
@@ -342,29 +338,19 @@ class _BatchNormWrites(EagerDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class _UserErrorContext:
-    """Context manager that re-raises exceptions from user code as InputError, naming the code and the batch shapes."""
-
-    def __init__(self, settings: ModuleSettings) -> None:
-        self._name = settings.loss or settings.model
-        no_loss_hint = "; workload.loss is null, so the module receives the whole batch and must return its loss"
-        self._hint = no_loss_hint if settings.loss is None else ""
-
-    def on(self, data: Any, hint: str | None = None) -> _UserErrorContext:
-        """Set the batch and an optional hint for the error message, and return ``self``."""
-        self._data, self._hint_override = data, hint
-        return self
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if not isinstance(error, Exception) or isinstance(error, SimdistError):
-            return
-        shapes = [tuple(x.shape) for x in tree_leaves(self._data) if isinstance(x, Tensor)]
-        if any(isinstance(x, Tensor) and x.is_meta for x in tree_leaves(self._data)):
-            return  # the caller reports failures on meta tensors
+@contextmanager
+def _report_user_errors(settings: ModuleSettings, batch: Any, hint: str = "") -> Iterator[None]:
+    """Re-raise exceptions from user code as InputError, naming the code and the batch shapes."""
+    try:
+        yield
+    except Exception as error:  # user code may raise anything
+        tensors = [x for x in tree_leaves(batch) if isinstance(x, Tensor)]
+        # The caller reports failures on meta tensors.
+        if isinstance(error, SimdistError) or any(x.is_meta for x in tensors):
+            raise
+        if not hint and settings.loss is None:
+            hint = "; workload.loss is null, so the module receives the whole batch and must return its loss"
         raise InputError(
-            f"the module or the loss {self._name!r} raised {type(error).__name__} on a batch of shapes {shapes}: "
-            f"{error}{self._hint if self._hint_override is None else self._hint_override}"
+            f"the module or the loss {settings.loss or settings.model!r} raised {type(error).__name__} on a batch of "
+            f"shapes {[tuple(x.shape) for x in tensors]}: {error}{hint}"
         ) from error

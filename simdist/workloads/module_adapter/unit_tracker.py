@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -65,17 +65,13 @@ class UnitTracker:
     def track(self) -> Iterator[None]:
         """Install the tracking hooks for the duration of the context."""
         self._seen = _get_sequence_nr()
-        hooks = []
-        for name in self._names:
-            unit = self._module.get_submodule(name)
-            hooks.append(unit.register_forward_pre_hook(partial(self._enter, name), with_kwargs=True))
-            # always_call: checkpoint recomputation stops early by raising an exception.
-            hooks.append(unit.register_forward_hook(partial(self._leave, name), always_call=True))
-        try:
+        with ExitStack() as hooks:
+            for name in self._names:
+                unit = self._module.get_submodule(name)
+                hooks.enter_context(unit.register_forward_pre_hook(partial(self._enter, name), with_kwargs=True))
+                # always_call: checkpoint recomputation stops early by raising an exception.
+                hooks.enter_context(unit.register_forward_hook(partial(self._leave, name), always_call=True))
             yield
-        finally:
-            for hook in hooks:
-                hook.remove()
 
     def latest_part(self) -> int:
         """Return the index in :attr:`parts` of the piece of an FSDP unit's call that ran most recently."""
