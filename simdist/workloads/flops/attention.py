@@ -102,9 +102,16 @@ _DENSE = (
     "_scaled_dot_product_fused_attention_overrideable",
 )
 
+_BACKWARD_PAIRS: dict[str, _Pairs] = {
+    **{f"{name}_backward": _heads_first for name in _DENSE},
+    "_flash_attention_backward": _heads_last,
+    "_efficient_attention_backward": _heads_last,
+    "torch_attn::_varlen_attn_backward": _heads_last,
+    "_cudnn_attention_backward": _cudnn_pairs,
+}
 ATTENTION_FORMULAS: dict[str, Formula] = {
     **{name: partial(_forward, pairs=_heads_first) for name in _DENSE},
-    **{f"{name}_backward": partial(_backward, pairs=_heads_first) for name in _DENSE},
+    **{name: partial(_backward, pairs=pairs) for name, pairs in _BACKWARD_PAIRS.items()},
     "_scaled_dot_product_attention_math_for_mps": partial(_forward, pairs=_heads_first),
     **dict.fromkeys(
         (
@@ -116,21 +123,11 @@ ATTENTION_FORMULAS: dict[str, Formula] = {
         ),
         partial(_forward, pairs=_heads_last),
     ),
-    **dict.fromkeys(
-        ("_flash_attention_backward", "_efficient_attention_backward", "torch_attn::_varlen_attn_backward"),
-        partial(_backward, pairs=_heads_last),
-    ),
     "_cudnn_attention_forward": partial(_forward, pairs=_cudnn_pairs),
-    "_cudnn_attention_backward": partial(_backward, pairs=_cudnn_pairs),
     **dict.fromkeys(("_native_multi_head_attention", "_transformer_encoder_layer_fwd"), _fast_path),
 }
 
 #: FLOPs of recomputing the scores in the backward pass of a fused kernel.
 RECOMPUTE_FORMULAS: dict[str, Formula] = {
-    **{f"{name}_backward": partial(_scores, pairs=_heads_first) for name in _DENSE},
-    **dict.fromkeys(
-        ("_flash_attention_backward", "_efficient_attention_backward", "torch_attn::_varlen_attn_backward"),
-        partial(_scores, pairs=_heads_last),
-    ),
-    "_cudnn_attention_backward": partial(_scores, pairs=_cudnn_pairs),
+    name: partial(_scores, pairs=pairs) for name, pairs in _BACKWARD_PAIRS.items()
 }

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
 from simdist.program.meta_shape_cache import EagerDispatchMode
+from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
@@ -225,13 +226,7 @@ def dense_parts(x: Tensor) -> tuple[Tensor, ...]:
 
 def tensors_in(value: Any) -> Iterator[Tensor]:
     """Yield the tensors in a nested structure of tuples, lists and dicts."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, tuple | list):
-        for inner in value:
-            yield from tensors_in(inner)
-    elif isinstance(value, dict):
-        yield from tensors_in(list(value.values()))
+    return iter_tensors(value)
 
 
 def _total_bytes(value: Any) -> float:

@@ -57,11 +57,6 @@ def _outer_backward(op: Operation) -> float:
     return 0.0
 
 
-def _addbmm_flops(op: Operation) -> float:
-    """Return the FLOPs of ``addbmm``, the sum of a batch of matmuls."""
-    return multiply_adds(op.arguments["batch1"].numel() * op.arguments["batch2"].shape[-1], op.arguments["batch1"])
-
-
 def _outer(op: Operation) -> float:
     """Return the FLOPs of adding an outer product to a matrix: one multiply-add per matrix element."""
     return multiply_adds(op.arguments["vec1"].numel() * op.arguments["vec2"].numel(), op.arguments["vec1"])
@@ -139,12 +134,6 @@ def _sampled(op: Operation) -> float:
     return multiply_adds(_stored_elements(op.arguments["self"]) * op.arguments["mat1"].shape[-1], op.arguments["mat1"])
 
 
-def _sparse_reduced(op: Operation) -> float:
-    return multiply_adds(
-        _stored_elements(op.arguments["self"]) * op.arguments["other"].shape[-1], op.arguments["other"]
-    )
-
-
 def _sparse_reduced_backward(op: Operation) -> float:
     num_grads: int = sum(op.arguments["output_mask"])
     columns = op.arguments["grad_out"].shape[-1]
@@ -172,7 +161,7 @@ MATMUL_FORMULAS: dict[str, Formula] = {
     **dict.fromkeys(("mm", "bmm", "_int_mm", "_scaled_mm", "_scaled_mm_v2"), _product_formula("self", "mat2")),
     **dict.fromkeys(("addmm", "_addmm_activation", "_sparse_addmm"), _product_formula("mat1", "mat2")),
     "baddbmm": _product_formula("batch1", "batch2"),
-    "addbmm": _addbmm_flops,
+    "addbmm": _product_formula("batch1", "batch2"),
     "matmul": _matmul,
     "matmul_backward": _matmul_backward,
     "mul": _outer_backward,
@@ -194,7 +183,7 @@ MATMUL_FORMULAS: dict[str, Formula] = {
     "_pdist_forward": _pairwise_distances,
     "_pdist_backward": _pairwise_distances,
     "sparse_sampled_addmm": _sampled,
-    "_sparse_mm_reduce_impl": _sparse_reduced,
+    "_sparse_mm_reduce_impl": _product_formula("self", "other"),
     "_sparse_mm_reduce_impl_backward": _sparse_reduced_backward,
     **dict.fromkeys(
         (
