@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 import torch
 
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
+from simdist.workloads.rng import GENERATOR_TYPES
+
 #: Packages that are not searched: they use the global RNGs, and their modules are large.
 _SKIPPED_PACKAGES = frozenset({"torch", "numpy", "random", "builtins", "collections", "functools", "typing", "abc"})
 #: Items searched per container. Lists of transforms are short, and the items of a list of examples are similar.
@@ -66,7 +67,7 @@ def _find_generators(roots: Iterable[Any]) -> Iterator[Any]:
             continue
         seen.add(id(obj))
         kept.append(obj)
-        if isinstance(obj, _GENERATORS):
+        if isinstance(obj, GENERATOR_TYPES):
             yield obj
         else:
             queue.extend(_referents(obj))
@@ -109,7 +110,7 @@ def _function_referents(function: FunctionType) -> Iterator[Any]:
         except ValueError:  # empty cell
             continue
     yield from (function.__defaults__, function.__kwdefaults__)
-    names = set(_names(function.__code__))
+    names = set(iter_code_names(function.__code__))
     for name in names:
         value = function.__globals__.get(name)
         if isinstance(value, ModuleType) and not _is_skipped(value.__name__):
@@ -118,11 +119,12 @@ def _function_referents(function: FunctionType) -> Iterator[Any]:
             yield value
 
 
-def _names(code: CodeType) -> Iterator[str]:
+def iter_code_names(code: CodeType) -> Iterator[str]:
+    """Yield the global and attribute names that a function, or one defined inside it, refers to."""
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names(constant)
+            yield from iter_code_names(constant)
 
 
 def _is_skipped(module: str | None) -> bool:

@@ -23,6 +23,7 @@ from simdist.settings import resolve_absolute_path
 from simdist.workloads.data.corpus_files import CorpusFile, SplitMode, read_corpus_files
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, check_format
 from simdist.workloads.data.python_sources import STDLIB_BYTES, read_stdlib_files, read_torch_files
+from simdist.workloads.data.text_files import to_writable_array
 from simdist.workloads.data.token_files import Tokens
 from simdist.workloads.partition import LABEL_FIELDS, SOURCE_FIELDS, Partition
 
@@ -175,10 +176,8 @@ def load_corpus(
                 f"got workload.{key} {value!r} with the built-in corpus {spec!r}, to which it does not apply; "
                 f"expected {key}: {default}, or a corpus file:PATH"
             )
-    if spec == "stdlib":
-        return _stdlib()
-    if spec == "torch":
-        return _torch()
+    if spec in ("stdlib", "torch"):
+        return _load_sources(spec)
     if spec == "kjv":
         text = _kjv()
         return replace(_split(spec, text), files=(CorpusFile(spec, len(text)),))
@@ -259,17 +258,9 @@ def _make_corpus(
 
 
 @cache  # sweeps load the same corpus many times
-def _stdlib() -> Corpus:
-    return _join_files("stdlib", read_stdlib_files())
-
-
-@cache
-def _torch() -> Corpus:
-    return _join_files("torch", read_torch_files())
-
-
-def _join_files(name: str, contents: dict[str, bytes]) -> Corpus:
-    corpus = _split(name, _writable_array(b"".join(contents.values())))
+def _load_sources(name: str) -> Corpus:
+    contents = read_stdlib_files() if name == "stdlib" else read_torch_files()
+    corpus = _split(name, to_writable_array(b"".join(contents.values())))
     return replace(corpus, files=tuple(CorpusFile(file, len(data)) for file, data in contents.items()))
 
 
@@ -284,9 +275,4 @@ def _kjv() -> Tokens:
             f"expected the extra 'kjv': {format_install_command('kjv')} (or use corpus 'stdlib')"
         ) from error
     text: str = module.bible.scripture_content
-    return _writable_array(text.encode())
-
-
-def _writable_array(data: bytes) -> Tokens:
-    # Copy, because torch tensors cannot share read-only memory.
-    return np.frombuffer(bytearray(data), np.uint8)
+    return to_writable_array(text.encode())

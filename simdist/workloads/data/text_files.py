@@ -99,12 +99,12 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
             raise NotTextError(f"{kind}, but truncated or corrupt", error) from error
         if len(data) > _MAX_COMPRESSION_RATIO * size:
             raise NotTextError(f"{kind}, and expands to more than {_MAX_COMPRESSION_RATIO} times its size")
-        return _check_text(_writable_array(data))
+        return _check_text(to_writable_array(data))
     data = path.read_bytes()
     if (other := detect_binary_format(data[:SIGNATURE_BYTES])) is not None:
         raise NotTextError(other)
     try:
-        return _check_text(_writable_array(_decode(data, format).removeprefix("\ufeff").encode()))
+        return _check_text(to_writable_array(_decode(data, format).removeprefix("\ufeff").encode()))
     except UnicodeError as error:  # lone surrogates, which UTF-7 and some other decoders allow
         raise NotTextError(f"not in {format}", error) from error
 
@@ -112,7 +112,7 @@ def read_text_bytes(path: Path, format: str) -> Bytes:
 def is_text(head: bytes) -> bool:
     """Return whether the first bytes of a file look like text."""
     try:
-        _check_text(_writable_array(head))
+        _check_text(to_writable_array(head))
     except NotTextError:
         return False
     return True
@@ -149,8 +149,8 @@ def _decodes(data: bytes, encoding: str) -> bool:
     return True
 
 
-def _writable_array(data: bytes) -> Bytes:
-    # Copy, because torch tensors cannot share read-only memory.
+def to_writable_array(data: bytes) -> Bytes:
+    """Return a uint8 copy of ``data``, because torch tensors cannot share read-only memory."""
     return np.frombuffer(bytearray(data), np.uint8)
 
 

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from simdist.workloads.rng import GENERATOR_TYPES, checksum, generator_checksum, global_generators
+from simdist.workloads.user_rng_check import iter_code_names
 
 #: Packages that are not searched: their objects hold no state that affects the loss, or are too large.
 _OPAQUE = sys.stdlib_module_names | {
@@ -146,7 +147,7 @@ def _function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, An
             yield name, cell.cell_contents
         except ValueError:  # empty cell
             continue
-    names = set(_names(x.__code__))
+    names = set(iter_code_names(x.__code__))
     for name in names & x.__globals__.keys():
         value = x.__globals__[name]
         if isinstance(value, types.ModuleType):
@@ -154,13 +155,6 @@ def _function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, An
                 yield from ((f"{name}.{key}", vars(value)[key]) for key in names & vars(value).keys())
         else:
             yield name, value
-
-
-def _names(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _names(constant)
 
 
 def _is_opaque(x: Callable[..., Any] | type) -> bool:
