@@ -70,7 +70,7 @@ def test_methods_that_depend_on_the_replicas_have_no_reference(changes):
 def test_a_compressor_that_cannot_be_loaded_is_not_missed_on_one_site(tmp_path):
     source = tmp_path / "mine.py"
     source.write_text("from simdist.codecs.casts import BFloat16\nclass Mine(BFloat16): pass\n")
-    compression = {"name": "codec", "codec": f"{source}:Mine"}
+    compression = {"name": "error_feedback", "codec": f"{source}:Mine"}
     settings = {"optimizer": {"name": "adamw", "lr": 0.01}, "compression.replicas": compression}
     run = simdist.run(SCENARIO, tmp_path / "run", settings=settings, progress=False)
     run.retime(bandwidth=["1Mbit/s", "10Gbit/s"])
