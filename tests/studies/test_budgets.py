@@ -15,7 +15,7 @@ from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import bytes_to_loss, final_loss, loss_curve, time_to_loss
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
-from simdist.results.figures.loss_in_time import draw_loss_in_time
+from simdist.results.figures.comparison import draw_loss_in_time
 from simdist.results.io.run_reader import find_runs, read_run
 from simdist.results.reporting.html_report import build_report_data
 from simdist.runs import runner

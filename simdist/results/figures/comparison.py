@@ -22,13 +22,13 @@ from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot
 from simdist.results.figures.footnote import add_footnote
 from simdist.results.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
 from simdist.results.figures.loss import (
+    plot_loss_in_time,
     plot_loss_vs_bytes,
     plot_loss_vs_steps,
     plot_loss_vs_time,
     plot_metric_vs_steps,
     select_thin_lines,
 )
-from simdist.results.figures.loss_in_time import draw_loss_in_time
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.figures.print_width import (
@@ -149,6 +149,17 @@ def _loss_vs_time(comparison: Comparison) -> ReportFigure:
     elif len(comparison.panel_networks) == 1:
         caption = f"Only one bandwidth is common to these runs; {_RETIME}."
     return ReportFigure("loss_vs_time", title, caption, plot_loss_vs_time(comparison))
+
+
+def draw_loss_in_time(comparison: Comparison) -> list[ReportFigure]:
+    """Return the figure of token budgets, or nothing if no method has budgets and simulated times."""
+    if not (comparison.budgeted and comparison.has_simulated_time):
+        return []
+    title = f"Best final {comparison.target.kind} loss within a simulated time"
+    caption = "Each marker is a finished budget. Lines interpolate linearly in time and end at the largest budget."
+    if comparison.seeds > 1:
+        caption += " Bands are 95% confidence intervals over seeds."
+    return [ReportFigure("loss_in_time", title, caption, plot_loss_in_time(comparison))]
 
 
 def _no_bandwidths_reason(comparison: Comparison) -> str:

@@ -12,14 +12,24 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from simdist.results.compare.budgets import find_best_losses
 from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.loss_metrics import CurveKind, LossKind, Metric, describe_smoothing, has_loss, loss_curve
+from simdist.results.compare.loss_metrics import (
+    CurveKind,
+    LossKind,
+    Metric,
+    describe_smoothing,
+    final_loss,
+    has_loss,
+    loss_curve,
+)
 from simdist.results.compare.methods import Method
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.style import (
     GRAY,
+    ONE_SITE_LINE,
     REFERENCE_LINE,
     add_line_legend,
     assign_styles,
@@ -40,6 +50,8 @@ from simdist.results.io.schemas import Column
 #: extracts a curve's x values from the step columns
 XValuesFn = Callable[[StepColumns], Column]
 _DRAWN_POINTS = 2000
+#: points per curve of token budgets; linear interpolation in time is not straight on the logarithmic axis
+_BUDGET_POINTS = 100
 
 
 @with_style
@@ -134,6 +146,47 @@ def plot_loss_vs_time(comparison: Comparison) -> Figure:
     figure.supxlabel(f"Simulated time ({unit}, log scale)" if logarithmic else f"Simulated time ({unit})", fontsize=10)
     add_line_legend(figure, _select_styles(comparison))
     return figure
+
+
+@with_style
+def plot_loss_in_time(comparison: Comparison) -> Figure:
+    """Draw the best final loss against a time limit, with panels for the lowest, middle and highest bandwidth."""
+    kind, panels, methods = comparison.target.kind, comparison.panel_networks, comparison.budgeted
+    styles, opacity = assign_styles(comparison), band_opacity(len(methods))
+    figure, all_axes = new_figure(3.7, len(panels))
+    for axes, (title, tables) in zip(all_axes, panels.items(), strict=True):
+        axes.set_xscale("log")
+        for method in methods:
+            style = styles[method.label]
+            ends, finals = mean_loss_curve(method, tables, kind, itemgetter("simulated_seconds"))
+            seconds, best = _sample_best_losses(method, tables, kind)
+            if best.count > 1:
+                axes.fill_between(seconds, best.low, best.high, color=style.color, alpha=opacity, linewidth=0)
+            axes.plot(seconds, best.mean, label=method.label, **{**style.keywords(), "marker": ""})
+            axes.plot(ends, finals.mean, **{**style.keywords(), "linestyle": ""})
+        references = []
+        for label, (method, alone) in comparison.budgeted_alone.items():
+            seconds, best = _sample_best_losses(method, alone, kind)
+            references.append((axes.plot(seconds, best.mean, **ONE_SITE_LINE)[0], label))
+        axes.set_title(title, fontsize=10)
+        set_log_ticks(axes.xaxis, *axes.get_xlim(), plain_number, most=9 // len(panels) + 1)
+    # With few seeds, the bands would set the scale and flatten the curves.
+    losses = [final_loss(one, kind) for method in methods for run in method.runs for one in run.budgets]
+    if margin := 0.05 * (max(losses) - min(losses)):
+        all_axes[0].set_ylim(min(losses) - margin, max(losses) + margin)
+    all_axes[0].set_ylabel(f"Final {loss_label(comparison.runs, kind).lower()}")
+    figure.supxlabel("Simulated time limit (seconds, log scale)", fontsize=10)
+    add_line_legend(figure, {method.label: styles[method.label] for method in methods}, references)
+    return figure
+
+
+def _sample_best_losses(
+    method: Method, tables: Mapping[Run, StepColumns], kind: LossKind
+) -> tuple[Column, Interval[Column]]:
+    """Return time limits from a method's smallest to its largest budget, and its mean best loss within each."""
+    ends, _ = mean_loss_curve(method, tables, kind, itemgetter("simulated_seconds"))
+    seconds = np.union1d(ends, np.geomspace(ends.min(), ends.max(), _BUDGET_POINTS))
+    return seconds, mean_over_seeds([find_best_losses(tables[run], seconds, kind) for run in method.runs])
 
 
 def loss_limits(steps: Sequence[StepColumns], kind: LossKind) -> tuple[float, float]:
