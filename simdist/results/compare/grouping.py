@@ -111,15 +111,12 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
     if by is None:
         labels = _separate_curves(labels, settings)
     keys = [(label, canonical_json(choice)) for label, choice in zip(labels, choices, strict=True)]
-    first = {key: at for at, key in reversed(list(enumerate(keys)))}
-    order = sorted(first, key=lambda key: first[key])
-    names = dict(
-        zip(order, _name_methods([label for label, _ in order], [choices[first[key]] for key in order]), strict=True)
-    )
-    members: dict[tuple[str, str], list[FlatSettings]] = {}
-    for key, one in zip(keys, settings, strict=True):
-        members.setdefault(key, []).append(one)
-    varied = {key: _varying_keys(alike, decides) for key, alike in members.items()}
+    members: dict[tuple[str, str], list[int]] = {}
+    for at, key in enumerate(keys):
+        members.setdefault(key, []).append(at)
+    firsts = [choices[indices[0]] for indices in members.values()]
+    names = dict(zip(members, _name_methods([label for label, _ in members], firsts), strict=True))
+    varied = {key: _varying_keys([settings[at] for at in indices], decides) for key, indices in members.items()}
     return [
         RunIdentity(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
         for key, one, scenario in zip(keys, settings, scenarios, strict=True)

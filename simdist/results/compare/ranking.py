@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import combinations, pairwise, permutations
 from typing import Any
 
 import numpy as np
@@ -107,14 +107,13 @@ def rank_methods(
     second = np.full(shape, -1) if len(names) == 1 else np.where(ahead < 0, -1, order[1])
     level = np.zeros((len(names), *shape), dtype=bool)
     lead, half, count = np.full(shape, np.nan), np.full(shape, np.nan), 0
-    for first, other in combinations(range(len(names)), 2):
-        for one, two in ((first, other), (other, first)):
-            difference, beaten = compare_pair(names[two], names[one], values, losses)
-            here = ahead == one
-            level[two] |= here & ~beaten
-            lead = np.where(here & (second == two), difference.mean, lead)
-            half = np.where(here & (second == two), difference.half_width, half)
-            count = max(count, difference.count)
+    for one, two in permutations(range(len(names)), 2):
+        difference, beaten = compare_pair(names[two], names[one], values, losses)
+        here = ahead == one
+        level[two] |= here & ~beaten
+        lead = np.where(here & (second == two), difference.mean, lead)
+        half = np.where(here & (second == two), difference.half_width, half)
+        count = max(count, difference.count)
     return Ranking(names, ahead, second, Interval(lead, half, count), level)
 
 
@@ -188,12 +187,8 @@ def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[F
             best = min(height.values())
             tied = [label for label, value in height.items() if value <= best + 1e-9]
             winner = regions[-1].label if regions and regions[-1].label in tied else tied[0]
-            if regions and regions[-1].label == winner:
-                regions[-1] = FastestRegion(regions[-1].low, _interpolate_log(low, high, right), winner)
-            else:
-                regions.append(
-                    FastestRegion(_interpolate_log(low, high, left), _interpolate_log(low, high, right), winner)
-                )
+            begin = regions.pop().low if regions and regions[-1].label == winner else _interpolate_log(low, high, left)
+            regions.append(FastestRegion(begin, _interpolate_log(low, high, right), winner))
     return regions
 
 

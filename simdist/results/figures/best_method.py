@@ -103,20 +103,19 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
     styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
     set_bandwidth_axis(axes, [float(rate) for rates, _ in found.values() for rate in rates])
     left, right = axes.get_xlim()
+    winners = set()
     for row, (rates, ranking) in enumerate(found.values()):
         for span in find_bandwidth_spans(rates, ranking, 0):
             style, hatch = styles.get(span.method, (None, ""))
             color = _lighten(style.color, 0.5) if style else _lighten(GRAY, 0.9)
             bar_style: Any = {"facecolor": color, "hatch": hatch, "edgecolor": GRAY, "linewidth": 0.7}
             axes.barh(row, span.high - span.low, left=span.low, height=0.8, **bar_style)
+            winners.add(span.method)
             text = span.method or "no clear winner"
             if estimate_text_share(text) <= math.log(span.high / span.low) / math.log(right / left):
                 axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
-    winners = {span.method for rates, ranking in found.values() for span in find_bandwidth_spans(rates, ranking, 0)} - {
-        ""
-    }
     entries = [
         (Patch(facecolor=_lighten(style.color, 0.5), hatch=hatch, edgecolor=GRAY), name)
         for name, (style, hatch) in styles.items()

@@ -34,6 +34,7 @@ from simdist.results.compare.display_order import sweep_method_index
 from simdist.results.compare.labels import rate_label
 from simdist.results.figures.sweep_detection import OrderedSweep, find_sweep
 from simdist.results.io.run_reader import Run
+from simdist.results.summary_tables.base import SIZE_SCALES, format_short
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -165,7 +166,7 @@ def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[
     return {label: ordered.get(label) or replace(next(patterns), color=next(spare)) for label in styles}
 
 
-#: the figure factory, which drawing_on replaces
+#: the figure factory, which use_axes replaces
 _figure_factory: ContextVar[Callable[..., Any]] = ContextVar("making", default=Figure)
 
 
@@ -334,21 +335,13 @@ def set_linear_ticks(axis: Axis, count: int) -> None:
     axis.set_major_locator(MaxNLocator(count))
 
 
-def plain_number(value: float) -> str:
-    """Format a tick value without scientific notation.
-
-    >>> plain_number(0.05), plain_number(20000.0)
-    ('0.05', '20,000')
-    """
-    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
-
-
-_SIZES = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+#: formats a tick value as tables do, without scientific notation
+plain_number = format_short
 
 
 def size_scale(largest: float) -> tuple[float, str]:
     """Return (bytes per unit, unit name) of the decimal unit that suits values up to ``largest`` bytes."""
-    return next(((scale, unit) for scale, unit in _SIZES if largest >= 0.9995 * scale), (1.0, "B"))
+    return next(((scale, unit) for scale, unit in SIZE_SCALES if largest >= 0.9995 * scale), (1.0, "B"))
 
 
 def time_scale(longest: float) -> tuple[float, str]:

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, HandleOp, ReceiveOp, SendOp, SleepOp, StreamOp
 from simdist.program.mesh_shape import MeshShape
 from simdist.results.io.pipeline_events import number_micro_batches
-from simdist.timing.event.types import Event
+from simdist.timing.event.types import Event, Op
 from simdist.timing.graph.tasks import COMPUTE
 from simdist.timing.lockstep_clock import StepTimes
 
@@ -31,8 +31,6 @@ MAX_TRACE_LINKS = 32
 WAIT_ROW = "waits for messages"
 #: key in ``otherData`` for each link's mean load over the traced steps, in percent of its capacity
 LINK_LOAD_KEY = "load of links"
-
-Op: TypeAlias = "CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp"
 
 
 class LinkUtilization(NamedTuple):

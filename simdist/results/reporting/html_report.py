@@ -21,6 +21,7 @@ from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import key_without_bandwidth
+from simdist.results.config_diff import flatten_config
 from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.io.atomic import write_text_atomically
@@ -302,13 +303,6 @@ def _slug(label: str) -> str:
     return "".join(letter if letter.isalnum() or letter in "._=-" else "-" for letter in label.lower())
 
 
-def _flat_text(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    flat: dict[str, str] = {}
-    for key, item in value.items():
-        if item is None or item == []:
-            continue  # omit disabled settings
-        if isinstance(item, Mapping):
-            flat |= _flat_text(item, f"{prefix}{key}.")
-        elif prefix + str(key) not in ("network.bandwidth", "network.mode"):
-            flat[f"{prefix}{key}"] = str(item)
-    return flat
+def _flat_text(settings: Mapping[str, Any]) -> dict[str, str]:
+    enabled = {key: value for key, value in flatten_config(settings).items() if value not in (None, [])}
+    return {key: str(value) for key, value in enabled.items() if key not in ("network.bandwidth", "network.mode")}

@@ -16,7 +16,6 @@ from simdist.results.compare.loss_metrics import Target, describe_smoothing, fin
 from simdist.results.compare.methods import Method
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
-from simdist.results.compare.timings import log_seconds_to_targets
 from simdist.results.io.tuning_file import TuningRecord
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
@@ -214,8 +213,7 @@ def time_tables(comparison: Comparison) -> list[Table]:
     under = [comparison.timings.at_bandwidth(rate) for rate in rates]
     header, reached, whole = ["method", *map(rate_label, rates)], list[Row](), list[Row]()
     if rates and target.exists:
-        times = log_seconds_to_targets(comparison.shown, np.array([target.loss]), under, target.curve)
-        logs = {label: np.stack([one[0] for one in by_seed.values()], axis=-1) for label, by_seed in times.items()}
+        logs = {label: np.stack([*seeds.values()], axis=-1) for label, seeds in comparison.network_log_times.items()}
         units = [choose_common_unit([one[at] for one in logs.values()], TIME_SCALES) for at in range(len(rates))]
         for method in comparison.shown:
             cells = zip(logs[method.label].tolist(), units, strict=True)
