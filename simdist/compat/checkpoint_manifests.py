@@ -15,6 +15,7 @@ from simdist.compat.scenario_comparison import add_recent_keys
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.compat.transformers_runs import pin_model
 from simdist.errors import InputError
+from simdist.files.folder_format import read_json_or_empty
 from simdist.results.io.atomic import atomic_file, sync
 from simdist.results.io.schemas import read_yaml
 
@@ -32,7 +33,7 @@ def upgrade_manifest(manifest: dict[str, Any], folder: Path) -> dict[str, Any]:
         return manifest
     run = folder.parents[1]
     path = run / "scenario.yaml"
-    environment = _read_object(run / "environment.json")
+    environment = read_json_or_empty(run / "environment.json")
     data_hash = environment.get("original_data_sha256", environment.get("data_sha256"))
     scenario = read_original_scenario(run)
     if scenario is not None and _hash_scenario(scenario, data_hash) == manifest["identity"]:
@@ -47,7 +48,7 @@ def read_original_scenario(run: Path) -> dict[str, Any] | None:
     """Return the config (scenario) with which a run wrote old-format checkpoints, or None if it wrote none."""
     if not (run / "checkpoints").is_dir():
         return None
-    scenario = _read_object(run / "checkpoints" / _RECORD).get("scenario") or read_yaml(run / "scenario.yaml")
+    scenario = read_json_or_empty(run / "checkpoints" / _RECORD).get("scenario") or read_yaml(run / "scenario.yaml")
     return scenario if isinstance(scenario, dict) and infer_release(scenario) else None
 
 
@@ -84,7 +85,7 @@ def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, A
 def record_migration(checkpoint: _Checkpoint, notes: list[str]) -> list[str]:
     """Record that a run resumes from an old-format checkpoint; return the ``notes`` not yet shown to the user."""
     path = checkpoint.folder.with_name(_RECORD)
-    reported = _read_object(path).get("notes", [])
+    reported = read_json_or_empty(path).get("notes", [])
     record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}
     with atomic_file(path) as draft:
         draft.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
@@ -96,12 +97,3 @@ def _hash_scenario(scenario: dict[str, Any], data_hash: str | None) -> str:
     settings = {key: value for key, value in scenario.items() if key not in ("engine", "checkpoint")}
     text = json.dumps({"scenario": settings, "data": data_hash}, sort_keys=True, default=str)
     return hashlib.sha256(text.encode()).hexdigest()
-
-
-def _read_object(path: Path) -> dict[str, Any]:
-    """Return the JSON object in a file, or an empty one if the file is missing or damaged."""
-    try:
-        data = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-    return data if isinstance(data, dict) else {}

@@ -52,9 +52,13 @@ def check_folder(folder: Path) -> None:
     """Raise :class:`NewerFormatError` if any run in a folder has a newer format."""
     for run in find_run_folders(folder):
         file = run / "environment.json"
-        try:
-            contents = json.loads(file.read_bytes())
-        except (OSError, ValueError, RecursionError):  # the reader of that run reports the damage
-            continue
-        if isinstance(contents, dict):
-            check_format(file, contents)
+        check_format(file, read_json_or_empty(file))  # the reader of a damaged run reports the damage
+
+
+def read_json_or_empty(file: Path) -> dict[str, Any]:
+    """Return the JSON object in a stored file without validation, or an empty one if the file is missing or damaged."""
+    try:
+        contents = json.loads(file.read_bytes()) if file.is_file() else {}
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return contents if isinstance(contents, dict) else {}

@@ -8,7 +8,6 @@ Until they are all written, a hidden file flags the folder as incomplete, so it 
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import time
 from collections.abc import Iterator
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from simdist.errors import InputError, RunError
-from simdist.files.folder_format import check_folder
+from simdist.files.folder_format import check_folder, read_json_or_empty
 from simdist.results.io.atomic import TEMP_SUFFIX, remove_path
 
 FolderKind = Literal["plan", "run", "sweep", "study", "tuning"]
@@ -159,18 +158,11 @@ def is_vacant(path: Path) -> bool:
         return True
     names = {entry.name for entry in path.iterdir()} - _IGNORED
     if names - {"trace.json"} == _UNSTARTED_RUN_FILES:
-        return _failed_before_first_step(path)
+        summary = read_json_or_empty(path / "summary.json")
+        return (summary.get("status"), summary.get("steps")) == ("failed", 0)
     return not names or (
         _INCOMPLETE in names and all(name in _INITIAL_FILES or name.endswith(TEMP_SUFFIX) for name in names)
     )
-
-
-def _failed_before_first_step(run: Path) -> bool:
-    try:
-        summary = json.loads((run / "summary.json").read_bytes()) if (run / "summary.json").is_file() else {}
-        return (summary["status"], summary["steps"]) == ("failed", 0)
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
-        return False
 
 
 def _check_resumable(path: Path, kind: FolderKind, several: bool, advice: str) -> None:
