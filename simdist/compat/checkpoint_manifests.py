@@ -9,18 +9,15 @@ from __future__ import annotations
 import hashlib
 import json
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-from simdist.compat.scenario_comparison import add_recent_keys
-from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
-from simdist.compat.transformers_runs import pin_model
+from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError
 from simdist.files.folder_format import read_json_or_empty
-from simdist.results.io.atomic import atomic_file, sync
 from simdist.results.io.schemas import read_yaml
 
 OLD_FORMATS = (1, 2, 3)
-_RECORD = "migration.json"
+MIGRATION_FILE = "migration.json"
 
 
 def upgrade_manifest(manifest: dict[str, Any], folder: Path) -> dict[str, Any]:
@@ -48,49 +45,10 @@ def read_original_scenario(run: Path) -> dict[str, Any] | None:
     """Return the config (scenario) with which a run wrote old-format checkpoints, or None if it wrote none."""
     if not (run / "checkpoints").is_dir():
         return None
-    scenario = read_json_or_empty(run / "checkpoints" / _RECORD).get("scenario") or read_yaml(run / "scenario.yaml")
+    scenario = read_json_or_empty(run / "checkpoints" / MIGRATION_FILE).get("scenario") or read_yaml(
+        run / "scenario.yaml"
+    )
     return scenario if isinstance(scenario, dict) and infer_release(scenario) else None
-
-
-class _Checkpoint(Protocol):
-    """The fields of an opened checkpoint. Its own module calls this one to open it."""
-
-    @property
-    def folder(self) -> Path: ...
-
-    @property
-    def format(self) -> int: ...
-
-    @property
-    def step(self) -> int: ...
-
-    @property
-    def scenario(self) -> dict[str, Any]: ...
-
-
-def upgrade_saved_scenario(checkpoint: _Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
-    """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
-    saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
-    if checkpoint.format not in OLD_FORMATS:
-        return add_recent_keys(saved)
-    # These keys can change on resume, so their current values say nothing about the completed steps.
-    return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
-
-
-def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:
-    nested = [key for key in saved if isinstance(saved[key], dict) and isinstance(current.get(key), dict)]
-    return current | saved | {key: _fill_missing(saved[key], current[key]) for key in nested}
-
-
-def record_migration(checkpoint: _Checkpoint, notes: list[str]) -> list[str]:
-    """Record that a run resumes from an old-format checkpoint; return the ``notes`` not yet shown to the user."""
-    path = checkpoint.folder.with_name(_RECORD)
-    reported = read_json_or_empty(path).get("notes", [])
-    record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}
-    with atomic_file(path) as draft:
-        draft.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
-        sync(draft)
-    return [note for note in notes if note not in reported]
 
 
 def _hash_scenario(scenario: dict[str, Any], data_hash: str | None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import wraps
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 from simdist.compat import signatures
 from simdist.compat.signatures import accept_keyword
@@ -29,15 +29,6 @@ class _Stacks(list[Any]):
 
     def __getitem__(self, key: Any) -> Any:
         return self.by_name[key] if isinstance(key, str) else super().__getitem__(key)
-
-
-def adapt_shards(layout: Any, local: dict[str, Any], worker: Any) -> dict[str, Any]:
-    """Return the shards ``local`` unchanged, or as a list of stacked tensors if ``worker`` runs a legacy program."""
-    result: Any = local
-    if hasattr(worker.ops, "shards_to_stacks"):
-        result = _Stacks(layout.stack(local))
-        result.by_name = local
-    return cast("dict[str, Any]", result)
 
 
 class LegacyLayout:
@@ -118,11 +109,23 @@ def _restore_members(cls: type, mixin: type) -> None:
 def _restore_layout(cls: Any, mixin: type) -> None:
     _restore_members(cls, mixin)
     shard = cls.shard
-    cls.shard = wraps(shard)(lambda self, full, worker: adapt_shards(self, shard(self, full, worker), worker))
+
+    @wraps(shard)
+    def shard_to_stacks(self: Any, full: Any, worker: Any) -> Any:
+        local = shard(self, full, worker)
+        if not hasattr(worker.ops, "shards_to_stacks"):  # only a legacy program expects stacks
+            return local
+        stacks = _Stacks(self.stack(local))
+        stacks.by_name = local
+        return stacks
+
+    cls.shard = shard_to_stacks
 
 
-def _restore_init(cls: type, adapter: Any) -> None:
-    signatures.accept_old_arguments(adapter)(cls)
+def _restore_init(cls: Any, adapter: Any) -> None:
+    """Route construction through ``adapter(init, self, *args, **kwargs)``."""
+    init = cls.__init__
+    cls.__init__ = wraps(init)(lambda *args, **kwargs: adapter(init, *args, **kwargs))
 
 
 #: By module: a class, the function that restores part of its former interface, and that part.

@@ -1,19 +1,25 @@
-"""Checks that let a run started by simdist's first release resume, although defaults and data hashing have changed."""
+"""Support for resuming a run of an earlier release, although keys, defaults and data hashing have changed."""
 
 from __future__ import annotations
 
 import copy
 import hashlib
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from simdist.compat.checkpoint_manifests import read_original_scenario
-from simdist.compat.scenario_comparison import _adopt, align_scenario
+from simdist.compat.checkpoint_manifests import MIGRATION_FILE, OLD_FORMATS, read_original_scenario
+from simdist.compat.scenario_comparison import _adopt, add_recent_keys, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
-from simdist.compat.transformers_runs import find_model_overrides, unpin_model
+from simdist.compat.transformers_runs import find_model_overrides, pin_model, unpin_model
+from simdist.files.folder_format import read_json_or_empty
 from simdist.results.config_diff import flatten_config
+from simdist.results.io.atomic import atomic_file, sync
+
+if TYPE_CHECKING:
+    from simdist.results.io.checkpoints import Checkpoint
 
 CORPUS_NOTE = (
     "warning: the corpus files are unchanged, but this version orders or decodes them differently. The validation "
@@ -64,3 +70,28 @@ def matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> 
                 if "\0" not in data.decode():
                     digest.update(data)
     return digest.hexdigest() == sha256
+
+
+def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> dict[str, Any]:
+    """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
+    saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
+    if checkpoint.format not in OLD_FORMATS:
+        return add_recent_keys(saved)
+    # These keys can change on resume, so their current values say nothing about the completed steps.
+    return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
+
+
+def _fill_missing(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:
+    nested = [key for key in saved if isinstance(saved[key], dict) and isinstance(current.get(key), dict)]
+    return current | saved | {key: _fill_missing(saved[key], current[key]) for key in nested}
+
+
+def record_migration(checkpoint: Checkpoint, notes: list[str]) -> list[str]:
+    """Record that a run resumes from an old-format checkpoint; return the ``notes`` not yet shown to the user."""
+    path = checkpoint.folder.with_name(MIGRATION_FILE)
+    reported = read_json_or_empty(path).get("notes", [])
+    record = {"format": checkpoint.format, "step": checkpoint.step, "notes": notes, "scenario": checkpoint.scenario}
+    with atomic_file(path) as draft:
+        draft.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
+        sync(draft)
+    return [note for note in notes if note not in reported]

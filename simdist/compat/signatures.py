@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar
-
-Class = TypeVar("Class", bound=type)
+from typing import Any
 
 
 def accept_keyword(cls: type, method: str, old: str, new: str) -> None:
@@ -24,17 +21,6 @@ def accept_keyword(cls: type, method: str, old: str, new: str) -> None:
         return function(*args, **kwargs)
 
     setattr(cls, method, translated)
-
-
-def accept_old_arguments(adapter: Callable[..., None]) -> Callable[[Class], Class]:
-    """Return a class decorator that routes construction through ``adapter(init, self, *args, **kwargs)``."""
-
-    def decorate(cls: Any) -> Any:
-        init = cls.__init__
-        cls.__init__ = wraps(init)(lambda *args, **kwargs: adapter(init, *args, **kwargs))
-        return cls
-
-    return decorate
 
 
 def _name_arguments(names: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -9,8 +9,9 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from simdist.communication.event_log import EventLog
-from simdist.compat.checkpoint_manifests import OLD_FORMATS, record_migration, upgrade_saved_scenario
+from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.compat.checkpoint_states import upgrade_states
+from simdist.compat.resumed_inputs import record_migration, upgrade_saved_scenario
 from simdist.engines.checkpoint_state import SerializedBlock, load_plain_data
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
 from simdist.errors import InputError, ProgramError, RunError, format_command
