@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 import re
 import statistics
+from collections import Counter
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from simdist.calibration.nccl_ranks import RANK, parse_ranks
 from simdist.communication.algorithms import OPS
 from simdist.errors import InputError
 from simdist.files.log_reader import separate_processes, split_json
@@ -27,6 +27,10 @@ _ELEMENT_BYTES = {
 }
 _START = re.compile(r"nThread \d+ nGpus \d+(?: minBytes \d+ maxBytes (\d{1,19}))?")
 _JSON = re.compile(r'"(?:nccl_version|alg_bw|minimum_bytes|average_bus_bandwidi?th)"\s*:|_perf(?:_mpi)?"\s*[,\]]')
+_RANK = re.compile(
+    r"# +Rank +(?P<rank>\d{1,9})(?: +Group +(?P<group>\d+))?(?: +Pid +\d+)? +on (?P<host>.{0,255}?) "
+    r"device +(?P<device>\d+) +\[(?P<bus>[^\s\]]*)\] *(?P<name>.*)"
+)
 _REDUCTION = "sum|prod|max|min|avg|mulsum"
 _ROW = re.compile(
     rf"(?<![\w.])(\d{{1,19}})[ \t]+(\d{{1,19}})[ \t]+({'|'.join(_ELEMENT_BYTES)})"
@@ -109,7 +113,7 @@ def parse_nccl_tests(text: str, where: str, operation: str | None = None) -> tup
     failures, before, all_ended = [], text[: starts[0]], text.count("Avg bus bandwidth") >= len(starts)
     for number, (start, end) in enumerate(zip(starts, [*starts[1:], len(text)], strict=True), 1):
         section, name = text[start:end], f"{where}, run {number}" if len(starts) > 1 else where
-        if number < len(starts) and not RANK.search(section) and not _FAILURE.search(section):
+        if number < len(starts) and not _RANK.search(section) and not _FAILURE.search(section):
             continue  # Processes that were built without MPI each print a header.
         footer = _END.search(section)
         if not footer and (failure := _FAILURE.search(section)):
@@ -124,7 +128,7 @@ def parse_nccl_tests(text: str, where: str, operation: str | None = None) -> tup
             )
         rows = _parse_rows(section[: footer.start()] if footer else section, name, notes)
         _check_complete(section, rows, name)
-        servers, gpus, device = parse_ranks(section, name, notes)
+        servers, gpus, device = _parse_ranks(section, name, notes)
         stated = re.findall(r"Collective test starting: *(\S+)", before)
         if stated and (names := _find_names(stated[-1])):
             found = names[-1]
@@ -149,7 +153,7 @@ def parse_nccl_tests(text: str, where: str, operation: str | None = None) -> tup
 
 def _remove_log(text: str) -> str:
     """Remove NCCL's log lines, which rejoins the lines that they interrupted."""
-    hosts = {rank["host"].strip() for rank in RANK.finditer(text)} - {""}
+    hosts = {rank["host"].strip() for rank in _RANK.finditer(text)} - {""}
     lengths = sorted({len(host) for host in hosts}, reverse=True)
     *parts, last = _LOG_LINE.split(text)
     for index, part in enumerate(parts):
@@ -192,6 +196,59 @@ def _format_json(document: dict[str, Any], where: str) -> str:
         raise InputError(
             f"{where}: got a malformed nccl-tests report ({type(error).__name__}: {error}); expected unedited output"
         ) from error
+
+
+def _parse_ranks(text: str, where: str, notes: list[str]) -> tuple[int, int, str]:
+    """Return the number of servers, the GPUs per server and the GPU's name.
+
+    Raises:
+        InputError: unless the text lists all ranks of one group, with equally many on each server.
+    """
+    ranks = list(_RANK.finditer(text))
+    numbers = sorted(int(rank["rank"]) for rank in ranks)
+    if not ranks:
+        got, expected = "no list of ranks", "the complete output, including the lines under '# Using devices'"
+    elif len({rank["group"] for rank in ranks}) > 1:
+        got, expected = "several groups of ranks", "a run without NCCL_TESTS_SPLIT"
+    elif len(set(numbers)) < len(numbers):
+        got, expected = "rank 0 more than once, so the processes ran separately", "nccl-tests built with MPI=1"
+    elif numbers != list(range(len(numbers))):
+        got, expected = f"only {len(numbers)} of the ranks 0 to {numbers[-1]}", "all lines under '# Using devices'"
+    elif len(numbers) == 1:
+        got, expected = "a run on one GPU, which sends nothing", "-g 2 or more, or several ranks of a build with MPI=1"
+    elif len(set(sizes := _count_gpus(ranks, where, notes))) > 1:
+        got, expected = f"servers with {sorted(set(sizes))} GPUs", "the same number of GPUs on each"
+    else:
+        return len(sizes), sizes[0], ranks[0]["name"].strip()
+    raise InputError(f"{where}: got {got}; expected {expected}")
+
+
+def _count_gpus(ranks: list[re.Match[str]], where: str, notes: list[str]) -> list[int]:
+    """Return the GPUs of each server. Ranks cannot share a GPU, so one that occurs again is in another server.
+
+    Servers may print the same name, so a repeated device number starts another server. If all ranks of a name have one
+    device number, a repeated bus address does.
+    """
+    hosts: dict[str, list[re.Match[str]]] = {}
+    for rank in ranks:
+        hosts.setdefault(rank["host"].strip(), []).append(rank)
+    sizes: list[int] = []
+    for host, own in hosts.items():
+        gpus = Counter(rank["device"] for rank in own)
+        if len(gpus) == 1 < len(own):  # Each process may see only its own GPU.
+            gpus = Counter(rank["bus"] for rank in own)
+            if list(gpus) == ["0x00"]:  # Older versions print this for every GPU of some virtual machines.
+                gpus = Counter(rank["rank"] for rank in own)
+            if len(gpus) == len(ranks):
+                notes.append(
+                    f"{where}: all ranks have the same host name and device number, and count as one server. If they "
+                    "ran on several, edit the names under '# Using devices'"
+                )
+        servers = Counter(server for count in gpus.values() for server in range(count))
+        if len(servers) > 1:
+            notes.append(f"{where}: {host!r} lists a GPU more than once, so {len(servers)} servers have the same name")
+        sizes += servers.values()
+    return sizes
 
 
 def _parse_rows(text: str, where: str, notes: list[str]) -> list[_Row]:

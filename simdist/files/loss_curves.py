@@ -94,12 +94,7 @@ def _read_curve(path: Path, tokens_per_step: int | None, options: ColumnOptions,
     digest = hashlib.sha256()
     for file in files:
         digest.update(file.read_bytes())
-    return _build_curve(table, tokens_per_step, options, path.absolute().name, digest.hexdigest())
-
-
-def _build_curve(
-    table: LossTable, tokens_per_step: int | None, options: ColumnOptions, name: str, sha256: str
-) -> LossCurve:
+    name, sha256 = path.absolute().name, digest.hexdigest()
     if tokens_per_step is not None and tokens_per_step < 1:
         raise InputError(f"got {tokens_per_step!r} tokens per step; expected at least 1")
     if not table.names:

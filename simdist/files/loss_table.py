@@ -134,11 +134,11 @@ def tabulate_records(records: Sequence[Any], source: str, locate_row: Callable[[
     locate = locate_row or (lambda row: f"{source}, row {row + 1}")
     rows = []
     for index, record in enumerate(records):
-        if not isinstance(record, (dict, Mapping)):
+        if not isinstance(record, dict):
             raise InputError(f'{locate(index)}: got {record!r:.80}; expected a row such as {{"step": 1, "loss": 2.5}}')
         rows.append(_flatten(record) if dict in map(type, record.values()) else record)
-    keys = {str(key): key for key in dict.fromkeys(chain.from_iterable(rows))}
-    return LossTable(source, list(keys), len(rows), lambda name: [row.get(keys[name]) for row in rows], locate)
+    names = list(dict.fromkeys(chain.from_iterable(rows)))
+    return LossTable(source, names, len(rows), lambda name: [row.get(name) for row in rows], locate)
 
 
 def _flatten(record: Mapping[Any, Any]) -> dict[Any, Any]:
