@@ -15,10 +15,10 @@ from torch import Tensor
 from simdist.launcher.collectives import reduce_inputs
 
 
-def check_count(op: str, what: str, got: int, expected: int, error: type[Exception] = RuntimeError) -> None:
-    """Raise ``error`` unless a call has the expected number of ``what``, such as ``output tensors``."""
+def check_count(op: str, what: str, got: int, expected: int) -> None:
+    """Raise a RuntimeError unless a call has the expected number of ``what``, such as ``output tensors``."""
     if got != expected:
-        raise error(f"got {op} with {got} {what}; expected {expected}")
+        raise RuntimeError(f"got {op} with {got} {what}; expected {expected}")
 
 
 def check_rank(op: str, rank: int, size: int) -> None:

@@ -77,20 +77,8 @@ class Communicator:
                 sent, kept = (part[self._place % len(part)] for part in sizes)
                 check_count(op, "output elements for this rank's own part", kept, sent)
             site = find_call_site(context.meter.purpose)
-            call = Call(
-                0,
-                op,
-                self._axis,
-                self._members,
-                _name(dtype),
-                tuple(sizes[0]),
-                tuple(sizes[1]),
-                root,
-                reduction,
-                site=site.line,
-                placeholder=self._find_placeholder(inputs, outputs),
-            )
-            call = self._select_codec(call, dtype)
+            call = self._build_call(op, dtype, sizes, root, reduction, site)
+            call = self._select_codec(call._replace(placeholder=self._find_placeholder(inputs, outputs)), dtype)
             transfer = Transfer(context, context.hub.post(call, inputs), outputs)
             if len(self._members) > 1:
                 self._record(transfer, site, dtype)
@@ -104,8 +92,8 @@ class Communicator:
         site, after = self._begin_message()
         with context.meter.pause():
             op = self._describe_send(peer, x.numel(), dtype, site, f"{self._axis}/{tag}")
-            call = Call(0, "send", self._axis, self._members, _name(dtype), (x.numel(),), (), peer, str(tag))
-            call = self._select_codec(call._replace(site=site.line, placeholder=self._find_placeholder([x], [])), dtype)
+            call = self._build_call("send", dtype, ([x.numel()], []), peer, str(tag), site)
+            call = self._select_codec(call._replace(placeholder=self._find_placeholder([x], [])), dtype)
             if call.codec is not None and call.placeholder is not None:
                 op = describe_encoded_part(op, call.codec, x.numel(), dtype)
             elif call.codec is not None:
@@ -118,18 +106,22 @@ class Communicator:
 
     def start_receive(self, x: Tensor, peer: int | None, tag: int) -> Transfer:
         """Receive into a tensor from a group rank, or from any if ``peer`` is None."""
-        dtype = _name(self._check_call("receive", [x], peer or 0))
+        dtype = self._check_call("receive", [x], peer or 0)
         context, (x,) = self._context, _unwrap([x])
         site, after = self._begin_message()
         with context.meter.pause():
-            call = Call(
-                0, "receive", self._axis, self._members, dtype, (), (x.numel(),), peer, str(tag), site=site.line
-            )
+            call = self._build_call("receive", dtype, ([], [x.numel()]), peer, str(tag), site)
             transfer = Transfer(context, context.hub.post(call, ()), [x])
         if peer != self._place:
             op = ReceiveOp(None if peer is None else self._members[peer], f"{self._axis}/{tag}")
             transfer.entry = context.recorder.add((op,), None, after, pending=True)
         return transfer
+
+    def _build_call(
+        self, op: str, dtype: torch.dtype, sizes: Sequence[Sequence[int]], peer: int | None, detail: str, site: CallSite
+    ) -> Call:
+        inputs, outputs = tuple(sizes[0]), tuple(sizes[1])
+        return Call(0, op, self._axis, self._members, _name(dtype), inputs, outputs, peer, detail, site=site.line)
 
     def _check_call(self, op: str, tensors: Sequence[Tensor], peer: int) -> torch.dtype:
         """Check what all calls have in common, and return the dtype of the tensors."""

@@ -88,10 +88,10 @@ class RecordingGroup(dist.ProcessGroup):
             name, inputs = "SUM", [x * reduction.__getstate__()[1] for x in inputs]
         return self._issue(op, inputs, outputs, reduction=name, **options)
 
-    def _list_parts(self, op: str, tensors: Sequence[Any], error: type[Exception] = RuntimeError) -> list[Tensor]:
+    def _list_parts(self, op: str, tensors: Sequence[Any]) -> list[Tensor]:
         """Return a list of one tensor per rank, which may be wrapped in another list."""
         parts = list(tensors[0] if len(tensors) == 1 and not isinstance(tensors[0], Tensor) else tensors)
-        check_count(op, "tensors in its list", len(parts), self.size(), error)
+        check_count(op, "tensors in its list", len(parts), self.size())
         return parts
 
     # -- collectives ---------------------------------------------------------------------------------------------------

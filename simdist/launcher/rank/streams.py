@@ -112,3 +112,12 @@ def use_stream(stream: Stream | None) -> Iterator[None]:
             yield
     finally:
         Stream.active = previous
+
+
+#: The replacements for both ``torch.cpu`` and ``torch.cuda``, by name.
+REPLACEMENTS: dict[str, Any] = {
+    "Stream": Stream,
+    "Event": Event,
+    "current_stream": get_current_stream,
+    **dict.fromkeys(("stream", "StreamContext"), use_stream),
+}

@@ -29,7 +29,8 @@ def install_hooks(context: RankContext) -> list[str]:
     _replace_groups(context)
     _reject_real_backends(context)
     FutureTracker(context).install()
-    _replace_streams(context)
+    streams.attach_recorder(context.recorder)
+    vars(torch.cpu).update(streams.REPLACEMENTS, synchronize=context.synchronize)
     _watch_backward(context)
     allow_sync_batch_norm()
     _watch_ddp_hooks(context)
@@ -84,20 +85,6 @@ def _reject_real_backends(context: RankContext) -> None:
             constructor = "create" if hasattr(kind, "create") else "__init__"
             reject(kind, constructor, f"constructed a {name}", "a group from init_process_group or new_group")
     reject(rpc, "init_rpc", "started torch.distributed.rpc", "collectives, or send and recv")
-
-
-def _replace_streams(context: RankContext) -> None:
-    streams.attach_recorder(context.recorder)
-    replacements = {
-        "Stream": streams.Stream,
-        "Event": streams.Event,
-        "current_stream": streams.get_current_stream,
-        "stream": streams.use_stream,
-        "StreamContext": streams.use_stream,
-        "synchronize": context.synchronize,
-    }
-    for name, value in replacements.items():
-        setattr(torch.cpu, name, value)
 
 
 def _watch_backward(context: RankContext) -> None:
