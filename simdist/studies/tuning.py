@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -116,15 +117,10 @@ def build_candidates(
             for key, values in over.items():
                 # Changing the workload changes the parameters, so the existing units do not apply.
                 units = [] if key.startswith("workload") else task.units
-
-                def checked(value: Any, key: str = key, units: Sequence[Any] = units, on: Scenario = scenario) -> None:
-                    check_fits(override(on, {key: value}), units)
-
                 for value in values:
-                    checked(value)
-                grids[key] = TuningGrid.from_values(
-                    key, [to_plain_data(value, KINDS) for value in values], _as_predicate(checked)
-                )
+                    check_fits(override(scenario, {key: value}), units)
+                plain = [to_plain_data(value, KINDS) for value in values]
+                grids[key] = TuningGrid.from_values(key, plain, partial(_fits, scenario, units, key))
         except InputError as error:
             raise InputError(f"method {label!r}: {error}") from None
         min_trials = 1 + sum(len(grid.values) - 1 for grid in grids.values())
@@ -139,15 +135,12 @@ def build_candidates(
     return result
 
 
-def _as_predicate(check: Callable[[Any], None]) -> Callable[[Any], bool]:
-    def fits(value: Any) -> bool:
-        try:
-            check(value)
-        except InputError:
-            return False
-        return True
-
-    return fits
+def _fits(scenario: Scenario, units: Sequence[Any], key: str, value: Any) -> bool:
+    try:
+        check_fits(override(scenario, {key: value}), units)
+    except InputError:
+        return False
+    return True
 
 
 def tune(
@@ -249,7 +242,6 @@ def _run_trials(
         RunError: if a run fails for a reason other than divergence.
     """
     names = find_finished_points(points, out, or_diverged=True)
-    ready = [point for point in points if point.name in names]
     outcomes = run_points([point for point in points if point.name not in names], (), out, carry_out, board, publish)
     failed = [
         outcome for outcome in outcomes if outcome.status == "failed" and outcome.summary.get("status") != "diverged"
@@ -260,7 +252,7 @@ def _run_trials(
             f"{len(failed)} runs failed, so tuning cannot continue; rerun the command to retry them:\n{details}"
         )
     summaries = {outcome.point.name: outcome.summary for outcome in outcomes}
-    return summaries | {point.name: read_summary(out / point.name) for point in ready}
+    return summaries | {point.name: read_summary(out / point.name) for point in points if point.name in names}
 
 
 def _read_losses(folder: Path, summary: Mapping[str, Any], metric: Metric) -> RunLosses:
