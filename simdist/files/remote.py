@@ -286,7 +286,7 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
         index = remote.read_index()
         fetched = []
         for name in sorted(filter(wanted, names)):
-            if ".." in name.split("/"):
+            if ".." in name.split("/") or name.startswith("/"):  # a key such as run//tmp/x gives an absolute name
                 raise InputError(f"got the URL {url!r} with a file {name!r}; expected only paths inside the folder")
             target = folder / name
             if target.is_file() and index.get(name) == _size_and_hash(target):

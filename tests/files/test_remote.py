@@ -352,3 +352,12 @@ def test_a_folder_of_this_machine_stays_where_it_is(tmp_path: Path) -> None:
         assert place.folder is None
     with open_results(str(tmp_path)) as place:
         assert place.folder == tmp_path
+
+
+@pytest.mark.parametrize("absolute", [False, True])
+def test_pull_rejects_names_outside_the_folder(absolute: bool, tmp_path: Path) -> None:
+    outside = tmp_path / "notes.txt"
+    Journal().pipe_file(f"{URL}/{outside if absolute else '../notes.txt'}", b"remote")
+    with pytest.raises(InputError, match=r"notes\.txt"):
+        pull(URL, tmp_path / "copy")
+    assert not outside.exists()
