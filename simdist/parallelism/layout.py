@@ -10,7 +10,7 @@ that dimension first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
@@ -177,7 +177,7 @@ class Layout:
     async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Any:
         shards, wire, flat = worker.mesh.shards, group[0].wire, None
         parts = [local[p.name].flatten(-len(p.shape)) for p in group]
-        if shards.size > 1 and parts[0].is_cpu and shards.size * max(p.size for p in group) > _LARGE_PARAMETER:
+        if shards.size > 1 and parts[0].is_cpu and self.is_large(group):
             flat = worker.ops.join_parts(parts, shards.all_gather_request(None, -1, wire=wire))
         return await shards.all_gather(flat or torch.cat(parts, -1), -1, wire=wire)
 
@@ -197,28 +197,29 @@ class Layout:
         """The parameters that training updates."""
         return tuple(p for unit in self.units for p in unit.pieces if p.trained and p.reached)
 
-    def pack(
-        self,
-        buffer: tuple[Piece, ...],
-        gradients: Values,
-        dtype: torch.dtype | None = None,
-        find_sum: Callable[[], Tensor | None] = lambda: None,
-    ) -> Tensor:
-        """Pack full gradients into one flat buffer, ordered by destination rank.
+    def pack(self, buffer: tuple[Piece, ...], gradients: Values, dtype: torch.dtype | None = None) -> Tensor:
+        """Pack full gradients into one new flat buffer, ordered by destination rank.
 
         Args:
             dtype: If given, the buffer is cast to this dtype.
-            find_sum: Returns a buffer to which large gradients may be added instead, which is then the result.
         """
-        shards, sizes, first = self.mesh.shards, [p.size for p in buffer], gradients[buffer[0].name]
-        if first.is_cpu and shards * max(sizes) > _LARGE_PARAMETER:
-            total, shape = find_sum(), (*first.shape[: -len(buffer[0].shape)], shards * sum(sizes))
-            out = first.new_empty(shape, dtype=dtype) if total is None else total
-            for piece, chunks in zip(buffer, out.unflatten(-1, (shards, -1)).split(sizes, -1), strict=True):
-                piece.write_chunks(gradients[piece.name], chunks, add=total is not None)
-            return out
+        shards, first = self.mesh.shards, gradients[buffer[0].name]
+        if first.is_cpu and self.is_large(buffer):
+            shape = (*first.shape[: -len(buffer[0].shape)], shards * sum(p.size for p in buffer))
+            return self.pack_into(buffer, gradients, first.new_empty(shape, dtype=dtype))
         flat = torch.cat([p.chunks(gradients[p.name], shards) for p in buffer], -1).flatten(-2)
         return flat if dtype is None else flat.to(dtype)
+
+    def pack_into(self, buffer: tuple[Piece, ...], gradients: Values, out: Tensor, add: bool = False) -> Tensor:
+        """Write or ``add`` the result of :meth:`pack` to ``out``, and return ``out``."""
+        columns = out.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in buffer], -1)
+        for piece, chunks in zip(buffer, columns, strict=True):
+            piece.write_chunks(gradients[piece.name], chunks, add)
+        return out
+
+    def is_large(self, buffer: tuple[Piece, ...]) -> bool:
+        """Return whether it pays to handle each parameter of a flat buffer separately, to save a copy."""
+        return self.mesh.shards * max(p.size for p in buffer) > _LARGE_PARAMETER
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
         """Return the first collective that reduces ``buffer``, or ``"own"`` if the gradients are first used locally."""

@@ -313,8 +313,9 @@ class Replica(ReplicaEvaluation):
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             for buffer in unit.buffers:
                 use, key = self.reduction.use_of(buffer, on_wire), buffer[0].name
-                find_sum = partial(worker.ops.find_partial_sum, use, key)
-                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce, find_sum=find_sum)
+                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce)
+                if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
+                    pack = partial(self.layout.pack_into, buffer, out=total, add=True)
                 buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)
         return buffers
 

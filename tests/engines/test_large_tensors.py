@@ -1,6 +1,7 @@
 """The fast paths for large tensors change no bits. Lowered thresholds make small models take them."""
 
 import weakref
+from copy import deepcopy
 
 import pytest
 import torch
@@ -177,5 +178,5 @@ def test_initial_values_are_freed_only_if_they_can_be_read_again(writable, tmp_p
     reference = weakref.ref(values.read()["x"])
     values.offload()
     assert (reference() is None) == writable
-    assert values.read()["x"].tolist() == [0, 1, 2, 3, 4]
+    assert deepcopy(values).read()["x"].tolist() == [0, 1, 2, 3, 4]
     assert not list(tmp_path.iterdir())

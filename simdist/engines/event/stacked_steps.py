@@ -59,7 +59,8 @@ def _unstack(value: Any, count: int) -> list[Any]:
     """Undo :func:`_stack`. Each tensor gets its own storage, as it would from a checkpoint."""
     if isinstance(value, Tensor) and value.ndim:
         stack = value[:, 0]
-        return list(torch.unbind_copy(stack) if stack.is_contiguous() else map(torch.clone, stack))
+        unbind: Any = torch.unbind_copy  # its stub wrongly returns None
+        return list(unbind(stack) if stack.is_contiguous() else map(torch.clone, stack))
     if not isinstance(value, (dict, list, tuple)):
         return [value] * count
     columns = [_unstack(item, count) for item in (value.values() if isinstance(value, dict) else value)]

@@ -39,7 +39,10 @@ class InitialValues:
         """Return the values, which must not be modified."""
         if not isinstance(self._stored, dict):
             # A caller that needs them again, as for every joining worker, should not read the file each time.
-            with self._stored as file:
-                file.seek(0)
-                self._stored = dict(torch.load(file, weights_only=True))
+            (file := self._stored).seek(0)
+            self._stored = dict(torch.load(file, weights_only=True))
+            file.close()
         return self._stored
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.read(),)
