@@ -62,7 +62,7 @@ def seeds(optimizer, rates):
         ([{}, {"optimizer": "muon", "floor": 0.5}], 0.9, "Only Muon"),
         ([{}, {"optimizer": "muon", "bandwidth": 1e9}], None, "5× as fast as AdamW"),
         ([{"settings": {"label": "long name " * 20}, "retimed": RATES}], None, "long name"),
-        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "over Muon is not significant"),
+        (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "over AdamW is not significant"),
     ],
 )
 def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
