@@ -142,6 +142,12 @@ def test_sharded_memory_is_the_shards_of_all_state_and_the_buffers_of_a_few_laye
 
 
 @pytest.mark.slow
+def test_host_buffers_are_not_gpu_memory(tmp_path):
+    run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True)
+    assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(2 * 4 * WEIGHTS, rel=1e-3)
+
+
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_llama_3_8b_agrees_with_its_plan(tmp_path):

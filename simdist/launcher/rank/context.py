@@ -23,6 +23,7 @@ class RankContext:
         groups: The same for the groups that include this rank.
         drains: For each of those groups, the function that waits for its collectives.
         notes: Remarks on the script's calls, each once and in order.
+        uses_cuda: Whether the script has named a CUDA device or NCCL, so that its tensors have places.
     """
 
     spec: ScriptSpec
@@ -37,6 +38,7 @@ class RankContext:
     groups: list[tuple[int, ...]] = field(default_factory=list)
     drains: list[Callable[[], None]] = field(default_factory=list)
     notes: dict[str, None] = field(default_factory=dict)
+    uses_cuda: bool = False
 
     def synchronize(self, device: object = None) -> None:
         """Finish all work of the device, including collectives that the script has not waited for."""

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 import torch
@@ -58,16 +57,6 @@ def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: Shard
 def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:
     """Return the functions that describe and select devices. They tell torch's own code that there is no GPU."""
     properties = DeviceProperties()
-
-    @contextmanager
-    def use_device(device: Any) -> Iterator[None]:
-        previous = state.index
-        state.select(device)
-        try:
-            yield
-        finally:
-            state.index = previous
-
     accelerator = torch.device("cuda") if available else None
     return {
         "is_available": choose_by_caller(lambda: available, lambda: False),
@@ -77,8 +66,8 @@ def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:
         "init": state.use,
         **dict.fromkeys(("set_device", "set_device_index", "set_device_idx"), state.select),
         **dict.fromkeys(("current_device", "current_device_index", "current_device_idx"), lambda: state.index),
-        **dict.fromkeys(("device", "device_index"), _as_class(use_device)),
-        "device_of": _as_class(lambda x: use_device(None)),
+        **dict.fromkeys(("device", "device_index"), _as_class(state.selecting)),
+        "device_of": _as_class(lambda x: state.selecting(None)),
         "get_device_properties": lambda device=None: properties,
         "get_device_name": lambda device=None: properties.name,
         "get_device_capability": lambda device=None: (properties.major, properties.minor),

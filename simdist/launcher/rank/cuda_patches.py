@@ -6,6 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from torch.jit import _builtins
@@ -13,9 +14,14 @@ from torch.jit import _builtins
 _INTERNAL_PACKAGES = ("torch", "simdist")
 
 
+def is_script_frame(frame: FrameType) -> bool:
+    """Return whether ``frame`` runs code outside of torch and simdist."""
+    return frame.f_globals.get("__name__", "").partition(".")[0] not in _INTERNAL_PACKAGES
+
+
 def is_script_call() -> bool:
     """Return whether the function that asks was called by code outside of torch and simdist."""
-    return sys._getframe(2).f_globals.get("__name__", "").partition(".")[0] not in _INTERNAL_PACKAGES
+    return is_script_frame(sys._getframe(2))
 
 
 def choose_by_caller(for_script: Callable[..., Any], for_torch: Callable[..., Any]) -> Callable[..., Any]:
@@ -40,6 +46,14 @@ def rewrite_arguments(owner: Any, name: str, rewrite: Callable[[dict[str, Any]],
         return original(*bound.args, **bound.kwargs)
 
     setattr(owner, name, call)
+
+
+def replace_imported(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+    """Replace a function of ``torch.distributed`` in all of its modules that have imported it."""
+    name = original.__name__
+    for module_name, module in list(sys.modules.items()):
+        if module_name.startswith("torch.distributed") and vars(module).get(name) is original:
+            setattr(module, name, functools.wraps(original)(replacement))
 
 
 class BuiltinProxy:

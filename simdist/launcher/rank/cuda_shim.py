@@ -1,8 +1,8 @@
 """The shim that runs a script for CUDA and NCCL on the CPU.
 
 The script is told that CUDA is available, so that it takes the same branches as on a cluster. Wherever it passes a
-CUDA device to torch, torch receives the CPU. Torch's own code is told that there is no GPU, and tensors report the CPU
-as their device, so both torch and libraries that check ``is_cuda`` choose their portable implementations.
+CUDA device to torch, torch receives the CPU, and :mod:`simdist.launcher.placement` records where the tensors would
+live. Torch's own code is told that there is no GPU, and so chooses its portable implementations.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ import re
 import sys
 import traceback
 from contextlib import nullcontext
-from types import SimpleNamespace
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
-from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FullyShardedDataParallel
 
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.rank.cuda_device import CudaDevice, create_device, is_cuda
+from simdist.launcher.rank.cuda_device import CudaDevice, create_device
+from simdist.launcher.rank.cuda_distributed import redirect_distributed
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState, emulate_cuda_meshes
 from simdist.launcher.rank.cuda_module import replace_cuda_module
+from simdist.launcher.rank.cuda_moves import redirect_moves
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, make_class_proxy, rewrite_arguments
-from simdist.launcher.rank.cuda_tensors import redirect_tensors
+from simdist.launcher.rank.cuda_queries import KERNEL_PACKAGES, report_places
+from simdist.launcher.rank.cuda_storages import redirect_storages
+from simdist.launcher.rank.cuda_tensors import redirect_factories
+from simdist.launcher.rank.placement_mode import follow_operators
 
 _NOTE = (
     "the script uses CUDA or NCCL, and ran on the CPU instead: random numbers and rounding differ from a GPU's, and "
@@ -38,7 +38,6 @@ _KERNEL_ADVICE = (
     "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false. "
     "A package that the script imports but does not use only has to be installed"
 )
-_KERNEL_PACKAGES = ("triton", "flash_attn", "flash_attn_interface", "apex", "transformer_engine", "cupy", "cutlass")
 #: Messages of missing drivers and toolkits, and of operators that have no CPU kernel or check their tensors' device.
 _KERNEL_FAILURE = re.compile(
     r"real CUDA device|triton|CUDA_HOME|nvcc|libcud|NVIDIA driver|with CUDA enabled|from the 'CPU' backend|is_cuda"
@@ -49,12 +48,17 @@ _KERNEL_FAILURE = re.compile(
 
 def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
     """Patch torch in this process. If the script turns out to use CUDA, a remark is appended to ``notes``."""
-    device, sharded = CudaDevice(context), ShardedRandomState()
+    device = CudaDevice(context)
+    sharded = ShardedRandomState()
     device.on_first_use += [lambda: notes.append(_NOTE), lambda: emulate_cuda_meshes(sharded), _replace_device_classes]
     device.on_first_use += [lambda: _unfuse_flex_attention(notes), _rename_checkpointed_attention]
+    device.on_first_use += [lambda: report_places(device, context.spec.cuda_available)]
     replace_cuda_module(context, device, sharded)
-    redirect_tensors(device)
-    _redirect_distributed(device, context.spec.cuda_available)
+    follow_operators(device, context.spec.shapes_only)
+    redirect_factories(device)
+    redirect_moves(device)
+    redirect_storages(device)
+    redirect_distributed(device, context.spec.cuda_available)
     _redirect_mixed_precision(device)
     rewrite_arguments(torch.nn.attention, "sdpa_kernel", lambda x: _allow_cpu_attention(x) if device.used else None)
 
@@ -68,7 +72,7 @@ def explain_gpu_failure(failure: BaseException) -> str | None:
     modules = [frame.f_globals.get("__name__") for frame in frames]
     modules += [failure.name] if isinstance(failure, ImportError) else []
     text = f"{failure}\n{traceback.extract_tb(failure.__traceback__)[-1].line}"
-    in_kernel = any(str(name).partition(".")[0] in _KERNEL_PACKAGES for name in modules)
+    in_kernel = any(str(name).partition(".")[0] in KERNEL_PACKAGES for name in modules)
     return _KERNEL_ADVICE if in_kernel or _KERNEL_FAILURE.search(text) else None
 
 
@@ -126,36 +130,6 @@ def _allow_cpu_attention(arguments: dict[str, Any]) -> None:
     kinds, chosen = torch.nn.attention.SDPBackend, arguments["backends"]
     if kinds.MATH not in (chosen := chosen if isinstance(chosen, list) else [chosen]):
         arguments["backends"] = [*chosen, kinds.FLASH_ATTENTION, kinds.MATH]
-
-
-def _redirect_distributed(device: CudaDevice, available: bool) -> None:
-    def choose_backend(arguments: dict[str, Any]) -> None:
-        if is_cuda(arguments["device_id"]):
-            device.select(arguments["device_id"])
-            arguments.update(backend=arguments["backend"] or "nccl", device_id=None)
-        if "nccl" in str(arguments["backend"]).lower():
-            device.use()
-
-    def drop_devices(arguments: dict[str, Any]) -> None:
-        arguments.update(device_ids=None, output_device=None)
-
-    def translate_mesh(arguments: dict[str, Any]) -> None:
-        arguments["device_type"] = device.translate_type(arguments["device_type"])
-
-    def translate_fsdp1(arguments: dict[str, Any]) -> None:
-        if device.used or is_cuda(arguments["device_id"]):
-            arguments["device_id"] = device.translate("cuda")
-
-    rewrite_arguments(FullyShardedDataParallel, "__init__", translate_fsdp1)
-    rewrite_arguments(c10d, "init_process_group", choose_backend)
-    rewrite_arguments(torch.nn.parallel.DistributedDataParallel, "__init__", drop_devices)
-    rewrite_arguments(DeviceMesh, "__init__", translate_mesh)
-    vars(c10d)["default_pg_nccl_timeout"] = c10d.default_pg_timeout  # a CPU build has none, and warns
-    vars(dist).update(init_process_group=c10d.init_process_group)
-    vars(dist).update(is_nccl_available=choose_by_caller(lambda: available, c10d.is_nccl_available))
-    if not hasattr(dist, "ProcessGroupNCCL"):  # its options tune NCCL's kernels
-        options = {"Options": lambda *args, **kwargs: SimpleNamespace(config=SimpleNamespace(), **kwargs)}
-        vars(dist)["ProcessGroupNCCL"] = type("ProcessGroupNCCL", (), options)
 
 
 def _redirect_mixed_precision(device: CudaDevice) -> None:

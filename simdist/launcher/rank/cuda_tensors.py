@@ -1,7 +1,7 @@
-"""Creating and moving tensors "on CUDA", which keeps them on the CPU.
+"""The creation of tensors and generators "on CUDA", which keeps them on the CPU and marks their place.
 
-Only the functions that take a device are wrapped. A torch function mode would slow down every operator, and would not
-be active in other threads or in backward hooks.
+The functions that take a device are wrapped one by one. A torch function mode would slow down every operator, and would
+not be active in other threads or in backward hooks.
 """
 
 from __future__ import annotations
@@ -12,109 +12,137 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.overrides import _get_current_function_mode_stack
 from torch.utils import _device
 
-from simdist.launcher.rank.cuda_device import CudaDevice, is_cuda, is_host
-from simdist.launcher.rank.cuda_patches import BuiltinProxy, is_script_call, make_class_proxy, rewrite_arguments
-from simdist.launcher.shapes.memory import is_on_host, mark_host
+from simdist.launcher.placement import Place, allocating_in, get_place, set_place
+from simdist.launcher.rank.cuda_device import GPU_DEVICE, CudaDevice, find_place
+from simdist.launcher.rank.cuda_moves import move_to
+from simdist.launcher.rank.cuda_patches import BuiltinProxy, make_class_proxy, rewrite_arguments
 
-#: Functions that take ``device=``, besides those that ``torch.set_default_device`` affects.
-_OTHER_FACTORIES = (
-    *(f"{name}_like" for name in ("empty", "zeros", "ones", "full", "rand", "randn", "randint")),
-    *("normal", "from_file"),
-)
+_LIKE_FACTORIES = tuple(f"{name}_like" for name in ("empty", "zeros", "ones", "full", "rand", "randn", "randint"))
+#: Functions that take ``device=``, but that ``torch.set_default_device`` does not affect.
+_OTHER_FACTORIES = (*_LIKE_FACTORIES, "normal", "from_file")
 _FACTORY_METHODS = ("new", "new_empty", "new_empty_strided", "new_full", "new_ones", "new_tensor", "new_zeros")
+#: Without a device, these put their result where their tensor argument is.
+_INHERITING = (*_LIKE_FACTORIES, *_FACTORY_METHODS, "normal", "tensor")
+#: The beginnings of the names of factories whose result may share memory with their arguments.
+_SHARING = ("as_tensor", "asarray", "sparse_", "nested_", "from_file")
 _TYPE_NAMES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", "Long", "Short")
 
 
-def redirect_tensors(device: CudaDevice) -> None:
-    """Make every function that places a tensor, module or generator accept a CUDA device."""
-    _redirect_factories(device)
-    _redirect_moves(device)
-    parse, generator = torch._C._nn._parse_to, torch.Generator
-    restore: Any = torch.serialization.default_restore_location
-
-    def parse_module_move(*args: Any, **kwargs: Any) -> Any:
-        if "device" in kwargs:
-            kwargs["device"] = device.translate(kwargs["device"])
-        return parse(*map(device.translate, args[:1]), *args[1:], **kwargs)
-
-    def create_generator(*args: Any, **kwargs: Any) -> torch.Generator:
-        return generator(*map(device.translate, args), **{key: device.translate(x) for key, x in kwargs.items()})
-
-    replacements: dict[tuple[Any, str], Any] = {
-        (torch._C._nn, "_parse_to"): parse_module_move,
-        (torch, "Generator"): make_class_proxy(generator, create_generator),
-        (torch.serialization, "default_restore_location"): lambda x, where: restore(x, str(device.translate(where))),
-        (torch.UntypedStorage, "cuda"): lambda storage, *args, **kwargs: storage,
-        (Tensor, "record_stream"): lambda x, stream: None,  # memory is never reused early, as work runs in order
-        **{(torch.cuda, f"{name}Tensor"): getattr(torch, f"{name}Tensor") for name in _TYPE_NAMES},
-    }
-    for (owner, name), value in replacements.items():
-        setattr(owner, name, value)
+def redirect_factories(device: CudaDevice) -> None:
+    """Make every function that creates a tensor or generator accept a CUDA device."""
+    # This call also fills torch's cache with the originals, which are what its default-device mode receives.
+    defaulted = [function.__name__.removeprefix("fft_") for function in _device._device_constructors()]
+    for name in (*defaulted, *_OTHER_FACTORIES):
+        owner = next(module for module in (torch, torch.fft, torch.nested) if name in vars(module))
+        original = getattr(owner, name)
+        setattr(owner, name, BuiltinProxy(original, _wrap_factory(device, name, original, name in defaulted)))
+    for name in _FACTORY_METHODS:
+        original = getattr(Tensor, name)
+        setattr(Tensor, name, functools.wraps(original)(_wrap_factory(device, name, original, False)))
+    _redirect_typed_constructors(device)
+    _redirect_generators(device)
     rewrite_arguments(_device.DeviceContext, "__init__", lambda x: x.update(device=device.translate(x["device"])))
     rewrite_arguments(torch.utils.data.DataLoader, "__init__", lambda x: x.update(pin_memory=False))
 
 
-def _redirect_factories(device: CudaDevice) -> None:
-    def wrap(original: Any) -> Callable[..., Any]:
-        def create(*args: Any, **kwargs: Any) -> Any:
-            if "device" in kwargs:
-                kwargs["device"] = device.translate(kwargs["device"])
-            if kwargs.get("pin_memory"):
-                return mark_host(original(*args, **{**kwargs, "pin_memory": False}))
+def _wrap_factory(device: CudaDevice, name: str, original: Any, has_default: bool) -> Callable[..., Any]:
+    inherits = name in _INHERITING
+    shares = name.startswith(_SHARING)
+
+    def create(*args: Any, **kwargs: Any) -> Any:
+        named = kwargs.get("device")
+        if named is not None:
+            kwargs["device"] = device.translate(named)
+        if kwargs.get("pin_memory"):
+            kwargs["pin_memory"] = False
+            return _create_in(Place.PINNED, original, *args, **kwargs)
+        if not device.used or kwargs.get("out") is not None:
             return original(*args, **kwargs)
+        if named is None and has_default:
+            named = _get_default_device()
+        place = find_place(named)
+        if shares:
+            return _move_shared(original(*args, **kwargs), place, kwargs.get("requires_grad", False))
+        if place is None and inherits:
+            tensors = (x for x in (*args, *kwargs.values()) if isinstance(x, Tensor))
+            place = next(map(get_place, tensors), None)
+        return _create_in(place if place and place.is_gpu else Place.HOST, original, *args, **kwargs)
 
-        return create
-
-    # This call also fills torch's cache with the originals, which are what its default-device mode receives.
-    names = [
-        *(function.__name__.removeprefix("fft_") for function in _device._device_constructors()),
-        *_OTHER_FACTORIES,
-    ]
-    for name in names:
-        owner = next(module for module in (torch, torch.fft, torch.nested) if name in vars(module))
-        setattr(owner, name, BuiltinProxy(original := getattr(owner, name), wrap(original)))
-    for name in _FACTORY_METHODS:
-        setattr(Tensor, name, functools.wraps(original := getattr(Tensor, name))(wrap(original)))
+    return create
 
 
-def _redirect_moves(device: CudaDevice) -> None:
-    """Replace ``to``, ``cuda``, ``cpu`` and ``pin_memory``.
+def _create_in(place: Place, create: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
+    # Some factories, such as torch.tensor, allocate without an operator.
+    with allocating_in(place):
+        return set_place(create(*args, **kwargs), place)
 
-    A move between host and GPU copies, and scripts rely on that: ``p.detach().cpu()`` is a snapshot of a parameter.
-    So the results of ``cpu`` and ``pin_memory`` count as host memory, and all other tensors as device memory.
-    """
-    move = Tensor.to
 
-    def download(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        if not is_on_host(x):
-            kwargs["copy"] = True
-            if not kwargs.get("non_blocking"):
-                device.wait_for_stream()
-        return mark_host(move(x, *args, **kwargs))
+def _move_shared(x: Tensor, place: Place | None, is_trainable: bool) -> Tensor:
+    moved = x if place is None else move_to(x, place)
+    return moved.detach().requires_grad_() if is_trainable and moved is not x else moved
 
-    @functools.wraps(move)
-    def to(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        target = args[0] if args else kwargs.get("device")
-        if is_cuda(target):
-            if is_on_host(x) and len(args) < 3:
-                kwargs["copy"] = True
+
+def _get_default_device() -> torch.device | None:
+    """Return the device of the innermost ``with device`` block, or that of ``torch.set_default_device``."""
+    if not torch._C._is_torch_function_mode_enabled():
+        return None
+    modes = _get_current_function_mode_stack()  # type: ignore[no-untyped-call]  # torch leaves it without types
+    return next((mode.device for mode in reversed(modes) if isinstance(mode, _device.DeviceContext)), None)
+
+
+def _redirect_typed_constructors(device: CudaDevice) -> None:
+    """Replace ``torch.Tensor(...)``, and the classes such as ``torch.cuda.FloatTensor`` and ``torch.FloatTensor``."""
+    originals = {f"{name}Tensor": getattr(torch, f"{name}Tensor") for name in _TYPE_NAMES}
+    set_default_type = torch.set_default_tensor_type
+
+    def construct(place: Place, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if place is Place.GPU:
+            device.use()
             kwargs.pop("device", None)
-            return move(x, device.translate(target), *args[1:], **kwargs)
-        if device.used and is_host(target) and len(args) < 3 and is_script_call():
-            return download(x, *args, **kwargs)
-        return move(x, *args, **kwargs)
+        if args and isinstance(args[0], Tensor | torch.UntypedStorage | torch.TypedStorage):  # the result is a view
+            return original(*args, **kwargs)
+        if args and hasattr(args[0], "__array__"):
+            return move_to(original(*args, **kwargs), place)
+        return _create_in(place, original, *args, **kwargs)
 
-    def cuda(x: Tensor, device: Any = None, non_blocking: bool = False, **kwargs: Any) -> Tensor:
-        return to(x, "cuda", **kwargs)
+    def construct_default(kind: type, *args: Any, **kwargs: Any) -> Any:
+        return construct(Place.HOST, functools.partial(torch._C.TensorBase.__new__, kind), *args, **kwargs)
 
-    @functools.wraps(Tensor.cpu)
-    def cpu(x: Tensor, **kwargs: Any) -> Tensor:
-        return (download if device.used and is_script_call() else move)(x, "cpu", **kwargs)
+    def replace_host_classes() -> None:
+        setattr(Tensor, "__new__", staticmethod(construct_default))  # noqa: B010  # mypy forbids assigning to a method
+        for name, original in originals.items():
+            setattr(torch, name, make_class_proxy(original, functools.partial(construct, Place.HOST, original)))
 
-    def pin_memory(x: Tensor, device: Any = None) -> Tensor:
-        return mark_host(x.clone())
+    def set_default_tensor_type(kind: Any) -> None:
+        name = kind if isinstance(kind, str) else f"{kind.__module__}.{kind.__name__}"
+        set_default_type(name.replace(".cuda.", "."))
+        if ".cuda." in name or device.used:
+            torch.set_default_device("cuda" if ".cuda." in name else None)
 
-    for method in (to, cuda, cpu, pin_memory):
-        setattr(Tensor, method.__name__, method)
+    for name, original in originals.items():
+        proxy = make_class_proxy(original, functools.partial(construct, Place.GPU, original))
+        proxy.__module__ = "torch.cuda"
+        setattr(torch.cuda, name, proxy)
+    vars(torch)["set_default_tensor_type"] = set_default_tensor_type
+    device.on_first_use.append(replace_host_classes)
+
+
+def _redirect_generators(device: CudaDevice) -> None:
+    generator = torch.Generator
+
+    def create_generator(*args: Any, **kwargs: Any) -> torch.Generator:
+        named = args[0] if args else kwargs.get("device")
+        if find_place(device.translate(named)) is Place.GPU:
+            return GpuGenerator()
+        return generator(*args, **kwargs)
+
+    vars(torch)["Generator"] = make_class_proxy(generator, create_generator)
+
+
+class GpuGenerator(torch.Generator):
+    """A generator of the CPU whose ``device`` stands for the GPU."""
+
+    device = GPU_DEVICE

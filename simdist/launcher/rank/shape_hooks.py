@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch.utils.data import dataloader
 from simdist.launcher.protocol import ShapeReport
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, rewrite_arguments
+from simdist.launcher.rank.placement_mode import PlacementMode
 from simdist.launcher.rank.shape_checkpoints import replace_checkpoints
 from simdist.launcher.shapes.dispatch import ShapeMode
 from simdist.launcher.shapes.file_guard import FileGuard
@@ -34,7 +36,7 @@ def install_shape_hooks(context: RankContext) -> Callable[[], ShapeReport]:
     watch_resizing()
     _watch_reads(mode)
     register_optimizer_step_post_hook(mode.check_gradients)
-    _keep_loaders_real()
+    _keep_loaders_real(context)
     _fuse_kernels()
     _replace_fake_mode()
     rewrite_arguments(torch.nn.init, "_no_grad_trunc_normal_", _drop_bounds)
@@ -72,10 +74,16 @@ def _drop_bounds(arguments: dict[str, Any]) -> None:
         arguments.update(a=-math.inf, b=math.inf)
 
 
-def _keep_loaders_real() -> None:
+def _keep_loaders_real(context: RankContext) -> None:
     """Run samplers, datasets and collation on data at any size, also in the workers that a loader forks."""
+
+    @contextmanager
+    def run_on_data() -> Iterator[None]:
+        with _disable_current_modes(), PlacementMode() if context.uses_cuda else nullcontext():
+            yield
+
     for owner, name in ((dataloader.DataLoader, "__iter__"), (dataloader._BaseDataLoaderIter, "__next__")):
-        setattr(owner, name, _disable_current_modes()(getattr(owner, name)))
+        setattr(owner, name, run_on_data()(getattr(owner, name)))
 
 
 def _fuse_kernels() -> None:

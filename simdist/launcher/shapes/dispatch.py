@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from simdist.launcher.placement import get_place, mark_results
 from simdist.launcher.rank.call_sites import find_call_site
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.operator_counter import OperatorCounter, count_skipped
 from simdist.launcher.shapes import placeholders
-from simdist.launcher.shapes.memory import MemoryMeter, is_counted, is_on_host
+from simdist.launcher.shapes.memory import MemoryMeter, is_counted
 from simdist.launcher.shapes.placeholders import get_value, is_float, is_large, is_weight, set_value, to_meta
 from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.workloads.flops.zero_flop_ops import is_view
@@ -36,6 +37,10 @@ _MAX_LIKE_ELEMENTS = 2**12
 _MAX_READS = 20_000
 #: If more of an optimizer's weights have no gradient after a branch on a placeholder, the branch has skipped them.
 _MAX_UNUSED_SHARE = 0.25
+_HOST_TRAINING_NOTE = (
+    "the script uses CUDA but ran a backward pass on tensors that it had not moved to the GPU, so the peak memory "
+    "includes all that depends on the weights, also in host memory"
+)
 
 
 class ShapeMode(TorchDispatchMode):
@@ -50,6 +55,7 @@ class ShapeMode(TorchDispatchMode):
         self._context, self._shapes = context, MetaShapeCache(below_autograd=True)
         self.memory, self.reads = MemoryMeter(context.recorder), dict[str, None]()
         self._trains, self._integer_read, self._branch = False, "", ""
+        self._trains_on_host = False
         self._read_counts = Counter[tuple[int, str]]()
 
     @classmethod
@@ -78,11 +84,24 @@ class ShapeMode(TorchDispatchMode):
             self._trains = True
             self.memory.reset_peak()  # a script may build the whole model in host memory before it shards it
         out, flops = self._run(func, kind, args, kwargs, inputs)
-        if flops or any(is_counted(x) or (is_weight(x) and not (x.is_meta or is_on_host(x))) for x in inputs):
-            self.memory.count(_list_tensors([out] if kind == "overwrite" else [inputs, out]))
-        elif self._trains and not inputs:  # such as the buffer in which FSDP receives its gradients
-            self.memory.count(x for x in _list_tensors([out]) if not x.is_meta)
+        if self._context.uses_cuda:
+            mark_results(func, args, kwargs, out)
+        self._count_memory(kind, inputs, _list_tensors([out]), flops)
         return out
+
+    def _count_memory(self, kind: _Kind, inputs: list[Tensor], outputs: list[Tensor], flops: float) -> None:
+        """Count what would be on the GPU. If the script trains on the CPU, that is whatever depends on its weights."""
+        context = self._context
+        if context.uses_cuda and not self._trains_on_host:
+            is_backward = flops and context.meter.purpose == "backward"
+            if is_backward and not any(get_place(x).is_gpu for x in inputs):
+                self._trains_on_host = True
+                context.notes.setdefault(_HOST_TRAINING_NOTE)
+            self.memory.count_on_gpu(inputs + outputs)
+        elif flops or any(is_counted(x) or (is_weight(x) and not x.is_meta) for x in inputs):
+            self.memory.count(outputs if kind == "overwrite" else inputs + outputs)
+        elif self._trains and not inputs:  # such as the buffer in which FSDP receives its gradients
+            self.memory.count(x for x in outputs if not x.is_meta)
 
     def read(self, x: Tensor) -> Any:
         """Note that the script reads a placeholder, and return its value as a Python number."""

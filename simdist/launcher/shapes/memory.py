@@ -9,12 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from simdist.launcher.placement import Place, get_mark, is_on_gpu, list_storages
 from simdist.launcher.protocol import DeviceMemory
 from simdist.launcher.rank.recorder import Lane, Recorder
 from simdist.launcher.shapes.placeholders import get_storage_value
 
-#: The attribute of a storage that would be in host memory on a machine with GPUs.
-_ON_HOST = "_simdist_on_host"
 _BLOCK, _SIZE = "_simdist_block", "_simdist_size"
 
 
@@ -63,34 +62,29 @@ class MemoryMeter:
             self._pool_peaks[pool] = max(self._pool_peaks[pool], self._pools[pool])
 
     def count(self, tensors: Iterable[Tensor]) -> None:
-        """Count the storages of ``tensors`` until they are freed, unless the script has moved them to the host."""
+        """Count the storages of ``tensors`` until they are freed, unless they are pinned."""
         for x in tensors:
-            storage = x.untyped_storage()
-            if not (hasattr(storage, _BLOCK) or hasattr(storage, _ON_HOST)):
-                setattr(storage, _BLOCK, block := _Block(self))
-                block.resize(storage.nbytes())
+            if get_mark(x.untyped_storage()) is not Place.PINNED:
+                self._attach(x.untyped_storage())
+
+    def count_on_gpu(self, tensors: Iterable[Tensor]) -> None:
+        """Count the storages of those ``tensors`` that would be on the GPU, until they are freed."""
+        for storage in list_storages(x for x in tensors if not x.is_meta):
+            if is_on_gpu(storage):
+                self._attach(storage)
+            else:
+                vars(storage).pop(_BLOCK, None)  # it may have been undecided
+
+    def _attach(self, storage: torch.UntypedStorage) -> None:
+        if not hasattr(storage, _BLOCK):
+            block = _Block(self)
+            block.resize(storage.nbytes())
+            setattr(storage, _BLOCK, block)
 
 
 def is_counted(x: Tensor) -> bool:
     """Return whether ``x`` is known to be on the device."""
     return hasattr(x.untyped_storage(), _BLOCK)
-
-
-def mark_host(x: Tensor) -> Tensor:
-    """Note that ``x`` is in host memory, and return it."""
-    if _has_own_storage(x):
-        setattr(x.untyped_storage(), _ON_HOST, True)
-        vars(x.untyped_storage()).pop(_BLOCK, None)
-    return x
-
-
-def is_on_host(x: Tensor) -> bool:
-    """Return whether the script has moved ``x`` to host memory."""
-    return _has_own_storage(x) and hasattr(x.untyped_storage(), _ON_HOST)
-
-
-def _has_own_storage(x: Tensor) -> bool:
-    return type(x) in (Tensor, torch.nn.Parameter) and torch._C._has_storage(x)
 
 
 def watch_resizing() -> None:

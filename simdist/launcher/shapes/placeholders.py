@@ -68,7 +68,8 @@ def fills_storage(x: Tensor) -> bool:
 def allocate_storage(size: int) -> torch.UntypedStorage:
     """Return the storage of a placeholder with ``size`` bytes."""
     if size < _MIN_MAPPED_BYTES:
-        storage = _zeros(size, dtype=torch.uint8, device="cpu").untyped_storage()
+        with torch._C._DisableTorchDispatch():  # the caller decides where the storage lives
+            storage = _zeros(size, dtype=torch.uint8, device="cpu").untyped_storage()
     else:
         storage = torch.frombuffer(mmap.mmap(-1, size, _MAP_FLAGS), dtype=torch.uint8).untyped_storage()
     setattr(storage, _VALUE, 1.0)

@@ -42,6 +42,12 @@ def raises(kind, function, *args):
     return False
 
 
+def launch_kernel(x):
+    import triton
+
+    return triton.kernel(x)
+
+
 def build_model():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
@@ -102,6 +108,43 @@ def check_copies():
         copies.append(staged)
     x += 1
     assert not any(copy.any() for copy in copies)
+
+
+def check_reported_devices():
+    x, host = torch.ones(2, device="cuda"), torch.ones(2)
+    assert x.device == DEVICE and x.is_cuda and x.get_device() == LOCAL_RANK and x.type() == "torch.cuda.FloatTensor"
+    assert host.device == torch.device("cpu") and not host.is_cuda and not host.is_pinned()
+    assert x.to_sparse().to_dense().is_cuda and not host.to_sparse().to_dense().is_cuda
+    assert (pinned := host.pin_memory()).pin_memory() is pinned and not (pinned + 1).is_pinned()
+    assert init_device_mesh("cuda", (4,)).device_type == "cuda" and init_device_mesh("cpu", (4,)).device_type == "cpu"
+
+
+def check_code_with_kernels_keeps_its_fallback():
+    def double(x):
+        return launch_kernel(x) if x.is_cuda else 2 * x
+
+    assert double(torch.ones((), device="cuda")) == 2
+
+
+def check_wrappers_move_weights_and_inputs():
+    def record(module, args):
+        seen.append((args[0].is_cuda, module.weight.is_cuda))
+
+    seen = []
+    wrappers = [fully_shard, FullyShardedDataParallel, lambda x: nn.parallel.DistributedDataParallel(x.cuda(), [0])]
+    for wrap in wrappers:
+        model = build_model()
+        model[0].register_forward_pre_hook(record)
+        wrap(model)(torch.ones(2, 8)).sum().backward()
+        assert all(x.is_cuda and x.grad.is_cuda for x in model.parameters())
+    model = fully_shard(build_model(), offload_policy=CPUOffloadPolicy())
+    model[0].register_forward_pre_hook(record)
+    model(torch.ones(2, 8)).sum().backward()
+    assert not any(x.is_cuda or x.grad.is_cuda for x in model.parameters())
+    assert seen == [(True, True)] * 4
+    for kind in ("cuda", "cpu"):
+        x = distribute_tensor(torch.ones(4), init_device_mesh(kind, (4,)), [Shard(0)])
+        assert x.device.type == x.full_tensor().device.type == kind
 
 
 def check_torchscript():

@@ -126,6 +126,21 @@ def sharded():
         optimizer.zero_grad()
 
 
+def offloaded():
+    """Keep three more copies of the weights in host memory, as DiLoCo does."""
+    model = nn.Linear(WIDTH, WIDTH, bias=False, device="cuda")
+    optimizer = torch.optim.SGD(model.parameters())
+    anchor = torch.empty(WIDTH, WIDTH).copy_(model.weight.detach())
+    momentum = torch.zeros_like(model.weight, device="cpu")
+    for _ in range(2):
+        model(torch.ones(1, WIDTH, device="cuda")).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        change = model.weight.detach().cpu() - anchor
+        anchor += momentum.add_(change)
+        model.weight.data = anchor.to(model.weight.device)
+
+
 def periodic():
     model = nn.Linear(2**10, 2**10)
     optimizer = torch.optim.SGD(model.parameters())
