@@ -1,10 +1,11 @@
-"""The behavior that DTensor has on CUDA meshes but not on CPU meshes: sharded random numbers and all-to-all."""
+"""The behavior that DTensor has on CUDA meshes but not on CPU meshes: random numbers, all-to-all and attention."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -58,7 +59,7 @@ class ShardedRandomState:
 
 
 def emulate_cuda_meshes(state: ShardedRandomState) -> None:
-    """Give CPU meshes the random numbers and the collectives of CUDA meshes."""
+    """Give CPU meshes the random numbers, the collectives and the sharded attention of CUDA meshes."""
     from torch.distributed.tensor import _collective_utils, _dispatch, _random, placement_types
 
     replacements: dict[tuple[Any, str], Any] = {
@@ -68,6 +69,23 @@ def emulate_cuda_meshes(state: ShardedRandomState) -> None:
     }
     for (module, name), value in replacements.items():
         setattr(module, name, value)
+    _shard_attention()
+
+
+def _shard_attention() -> None:
+    """Let the CPU's attention kernel take DTensors that are replicated, or split by sequences or heads."""
+    from torch.distributed.tensor import Replicate, Shard
+    from torch.distributed.tensor.experimental import register_sharding
+
+    def list_placements(outputs: int, *args: Any, **kwargs: Any) -> list[tuple[list[Any], list[Any]]]:
+        return [
+            ([placement] * outputs, [placement if hasattr(x, "placements") else None for x in args])
+            for placement in (Replicate(), Shard(0), Shard(1))
+        ]
+
+    aten = torch.ops.aten
+    register_sharding(aten._scaled_dot_product_flash_attention_for_cpu.default)(partial(list_placements, 2))
+    register_sharding(aten._scaled_dot_product_flash_attention_for_cpu_backward.default)(partial(list_placements, 3))
 
 
 def _exchange_shards(x: Tensor, gather_dim: int, shard_dim: int, mesh: Any, mesh_dim: int) -> Any:

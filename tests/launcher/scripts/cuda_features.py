@@ -235,6 +235,17 @@ def check_flex_attention():
     torch.testing.assert_close(*[(y, torch.autograd.grad(y.square().sum(), x)) for y in (flexible, plain)], atol=1e-4, rtol=0)
 
 
+def check_attention_over_sharded_heads():
+    torch.manual_seed(0)
+    whole = torch.randn(2, 4, 8, 16, device=DEVICE, requires_grad=True)
+    sharded = distribute_tensor(whole.detach(), init_device_mesh("cuda", (4,)), [Shard(1)]).requires_grad_()
+    results = [nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True) for x in (whole, sharded)]
+    for y in results:
+        y.square().sum().backward()
+    assert results[1].placements == (Shard(1),)
+    torch.testing.assert_close((results[1].full_tensor(), sharded.grad.full_tensor()), (results[0], whole.grad))
+
+
 def check_pipeline():
     stage = PipelineStage(model := build_model().to(DEVICE), RANK, 4, DEVICE)
     schedule, x = ScheduleGPipe(stage, 4, loss_fn=nn.functional.mse_loss), torch.ones(4, 8, device=DEVICE)
