@@ -24,6 +24,9 @@ signal.signal(signal.SIGINT, signal.SIG_DFL)
 from importlib.util import module_from_spec, spec_from_file_location
 spec = spec_from_file_location("simdist", sys.argv[2])
 spec.loader.exec_module(sys.modules.setdefault("simdist", module_from_spec(spec)))
+if sys.argv[3]:  # before any library starts a thread
+    from simdist.launcher.shapes.overlays import protect_files
+    protect_files(sys.argv[3])
 from simdist.launcher.host import main
 main()
 """
@@ -64,6 +67,7 @@ class HostProcess:
                     _START,
                     str(theirs.fileno()),
                     str(Path(__file__).parents[1] / "__init__.py"),
+                    spec.scratch,
                 ],
                 stdin=subprocess.PIPE,  # the host's watchdog waits for it to close
                 stdout=stdout,

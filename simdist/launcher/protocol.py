@@ -12,8 +12,6 @@ from simdist.communication.descriptors import StepOps
 ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
 #: Seconds that a rank has to exit once it is told to.
 EXIT_SECONDS = 10.0
-#: The file in ``ScriptSpec.scratch`` whose modification time is the start of the launch.
-START_FILE = "start"
 #: The columns of ``steps.parquet`` that simdist fills, and that a script therefore cannot log.
 RESERVED_COLUMNS = frozenset(
     {"step", "sent_bytes_total", "sent_bytes_per_worker"}
@@ -164,13 +162,11 @@ class ShapeReport(NamedTuple):
 
     Attributes:
         reads: The script's lines that read a placeholder.
-        spared: The files that it was kept from writing or deleting.
         groups: The members of all process groups in the order of their creation, including those without this rank.
     """
 
     memory: DeviceMemory
     reads: tuple[str, ...]
-    spared: tuple[str, ...]
     groups: tuple[tuple[int, ...], ...]
 
 

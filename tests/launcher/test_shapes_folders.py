@@ -30,7 +30,7 @@ def start_ranks(spec, stdout):
             ops += [CollectiveOp("all_reduce", axis, "script", "", "fp32", size) for axis, size in sizes.items()]
             waves = tuple((op, StreamOp(after=(1,) if index else ())) for index, op in enumerate(ops))
             yield StepRecord(rank, step, waves, {})
-    yield Outcome(None, shapes=((0, ShapeReport(DeviceMemory(10**11, 10**11), (), (), ())),))
+    yield Outcome(None, shapes=((0, ShapeReport(DeviceMemory(10**11, 10**11), (), ())),))
 
 
 @pytest.fixture

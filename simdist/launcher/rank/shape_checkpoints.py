@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import io
+import json
 import os
 import pickle
+import tempfile
 import zipfile
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.shapes.file_guard import FileGuard
-from simdist.launcher.shapes.placeholders import allocate_storage, get_storage_value, get_value, is_weight
+from simdist.launcher.shapes.native_writers import guard_native_writers
+from simdist.launcher.shapes.placeholders import (
+    allocate_like,
+    allocate_storage,
+    get_storage_value,
+    get_value,
+    is_weight,
+)
+from simdist.launcher.shapes.scratch import NO_WEIGHTS, Scratch, is_stand_in
 
 _DISTRIBUTED_NOTE = "torch.distributed.checkpoint saved and loaded nothing, and its own messages are not counted"
 
@@ -40,13 +53,16 @@ def _restore_storage(size: int, dtype: torch.dtype) -> Any:
     return typed(wrap_storage=allocate_storage(size), dtype=dtype, _internal=True)
 
 
-def replace_checkpoints(context: RankContext, guard: FileGuard) -> None:
-    """Patch ``torch.save``, ``torch.load``, TorchScript's files, distributed checkpoints and safetensors."""
+def replace_checkpoints(context: RankContext) -> None:
+    """Guard existing files, and patch torch's and safetensors' functions that save and load."""
+    guard = FileGuard(context.spec.scratch)
+    guard.install()
+    guard_native_writers(guard)
     _replace_serialization(context, guard)
     _skip_torchscript_files(guard)
     _skip_distributed_checkpoints(context)
     with suppress(ImportError):
-        _replace_safetensors(importlib.import_module("safetensors.torch"), guard)
+        _replace_safetensors(guard, Scratch(context.spec.scratch))
     # The threads in which transformers converts weights would not see the dispatch mode.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
 
@@ -54,7 +70,7 @@ def replace_checkpoints(context: RankContext, guard: FileGuard) -> None:
 def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
     save, load = torch.save, torch.load
     # Only what this launch has written is unpickled without torch's checks. To anyone else, it is not a checkpoint.
-    header = f"no weights: written under simdist launch --shapes-only, {context.spec.scratch}\n".encode()
+    header = f"{NO_WEIGHTS}, {context.spec.scratch}\n".encode()
 
     @functools.wraps(save)
     def save_shapes(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
@@ -70,9 +86,7 @@ def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
                     return save(obj, file, *args, **kwargs)
             return save(obj, f, *args, **kwargs)
         if is_path or isinstance(getattr(f, "name", None), str):
-            if not is_path:
-                guard.withdraw(f := f.name)
-            Path(guard.divert(f)).write_bytes(header + data.getvalue())
+            Path(guard.withhold(f if is_path else f.name)).write_bytes(header + data.getvalue())
         else:
             context.notes.setdefault("the script saved placeholders to a buffer; a file made from it cannot be loaded")
             f.write(header + data.getvalue())
@@ -81,7 +95,7 @@ def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
     @functools.wraps(load)
     def load_lazily(f: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(f, str | os.PathLike):
-            if zipfile.is_zipfile(f := guard.find_shadow(f) or f):
+            if zipfile.is_zipfile(f := guard.redirect(f, "r")):
                 return load(f, *args, **{**kwargs, "mmap": True})
             with open(f, "rb") as file:
                 if file.read(len(header)) == header:
@@ -101,7 +115,7 @@ def _skip_torchscript_files(guard: FileGuard) -> None:
     """Keep the native writer, which bypasses the guard, from saving placeholders as a model that loads."""
 
     def skip(module: Any, filename: str, *args: Any, **kwargs: Any) -> None:
-        Path(guard.divert(filename)).touch()
+        Path(guard.withhold(filename)).write_text(NO_WEIGHTS)
 
     for name in ("save", "_save_for_mobile"):
         setattr(torch._C.ScriptModule, name, skip)
@@ -126,15 +140,62 @@ def _skip_distributed_checkpoints(context: RankContext) -> None:
         vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
 
 
-def _replace_safetensors(module: Any, guard: FileGuard) -> None:
-    save = module.save_file
+def _replace_safetensors(guard: FileGuard, scratch: Scratch) -> None:
+    """Save placeholders as a file without tensors, which names the temporary file that has their shapes."""
+    for_torch: Any = importlib.import_module("safetensors.torch")
+    for_numpy: Any = importlib.import_module("safetensors.numpy")
+    is_placeholder_array = _track_arrays()
 
-    @functools.wraps(save)
-    def save_data(tensors: dict[str, torch.Tensor], filename: Any, *args: Any, **kwargs: Any) -> None:
-        if any(is_weight(x) or get_value(x) is not None for x in tensors.values()):
-            Path(guard.divert(filename)).touch()  # so that the script can rename or delete it
-        else:
-            is_protected = guard.is_protected(os.path.realpath(filename))
-            save(tensors, guard.divert(filename) if is_protected else filename, *args, **kwargs)
+    def replace(module: Any, is_placeholder: Callable[[Any], bool], keyword: str) -> None:
+        save = module.save_file
+        load = module.load_file
 
-    module.save_file = save_data
+        @functools.wraps(save)
+        def save_data(*args: Any, **kwargs: Any) -> None:
+            arguments = inspect.signature(save).bind(*args, **kwargs).arguments
+            if not any(map(is_placeholder, arguments[keyword].values())):
+                save(*args, **kwargs)
+                return
+            descriptor, shapes = tempfile.mkstemp(dir=scratch.shared)
+            os.close(descriptor)
+            torch.save({name: _drop_data(x) for name, x in arguments[keyword].items()}, shapes)
+            data = for_torch.save({}, {"format": "pt", NO_WEIGHTS: shapes})
+            Path(guard.withhold(arguments["filename"])).write_bytes(data)
+
+        @functools.wraps(load)
+        def load_data(filename: Any, *args: Any, **kwargs: Any) -> Any:
+            if not is_stand_in(filename):
+                return load(filename, *args, **kwargs)
+            tensors = torch.load(json.loads(Path(filename).read_bytes()[8:])["__metadata__"][NO_WEIGHTS])
+            return tensors if module is for_torch else {name: x.numpy() for name, x in tensors.items()}
+
+        module.save_file = save_data
+        module.load_file = load_data
+
+    replace(for_torch, lambda x: is_weight(x) or get_value(x) is not None, "tensors")
+    replace(for_numpy, is_placeholder_array, "tensor_dict")
+
+
+def _drop_data(x: Any) -> torch.Tensor:
+    """Return a tensor as it is, and for an array a placeholder of its shape."""
+    if isinstance(x, torch.Tensor):
+        return x
+    with torch._C._DisableTorchDispatch():
+        return allocate_like(torch.empty(x.shape, dtype=getattr(torch, x.dtype.name), device="meta"))
+
+
+def _track_arrays() -> Callable[[Any], bool]:
+    """Patch ``Tensor.numpy``, and return the test for whether an array is what it made of a placeholder."""
+    arrays: WeakValueDictionary[int, Any] = WeakValueDictionary()
+    convert = torch.Tensor.numpy
+
+    @functools.wraps(convert)
+    def convert_and_track(x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        array = convert(x, *args, **kwargs)
+        if get_value(x) is not None:
+            arrays[id(array)] = array
+        return array
+
+    tensor_class: Any = torch.Tensor
+    tensor_class.numpy = convert_and_track
+    return lambda array: id(array) in arrays or id(getattr(array, "base", None)) in arrays

@@ -22,7 +22,6 @@ from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, r
 from simdist.launcher.rank.placement_mode import PlacementMode
 from simdist.launcher.rank.shape_checkpoints import replace_checkpoints
 from simdist.launcher.shapes.dispatch import ShapeMode
-from simdist.launcher.shapes.file_guard import FileGuard
 from simdist.launcher.shapes.memory import watch_resizing
 from simdist.launcher.shapes.placeholders import get_value, is_large, is_weight
 from simdist.workloads.fused_kernel_memory import FusedKernels
@@ -30,18 +29,17 @@ from simdist.workloads.fused_kernel_memory import FusedKernels
 
 def install_shape_hooks(context: RankContext) -> Callable[[], ShapeReport]:
     """Run the calling thread on placeholders from now on, and return the function that reports on it."""
-    mode, guard = ShapeMode(context), FileGuard(context.spec.scratch)
-    replace_checkpoints(context, guard)
-    guard.install()
+    mode = ShapeMode(context)
     watch_resizing()
     _watch_reads(mode)
+    replace_checkpoints(context)
     register_optimizer_step_post_hook(mode.check_gradients)
     _keep_loaders_real(context)
     _fuse_kernels()
     _replace_fake_mode()
     rewrite_arguments(torch.nn.init, "_no_grad_trunc_normal_", _drop_bounds)
     mode.__enter__()  # type: ignore[no-untyped-call]  # torch leaves it without types
-    return lambda: ShapeReport(mode.memory.peak, (*mode.reads,), (*guard.spared,), (*context.all_groups,))
+    return lambda: ShapeReport(mode.memory.peak, (*mode.reads,), (*context.all_groups,))
 
 
 def _is_placeholder(x: Tensor) -> bool:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, ProgramError, RunError
 from simdist.launcher.host_process import run_on_local_host
-from simdist.launcher.protocol import START_FILE, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
+from simdist.launcher.protocol import HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
 from simdist.launcher.torch_versions import check_torch_version
-from simdist.machine.tempdirs import locked_tempdir
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.runs.folder import create_run_folder
+from simdist.runs.launch.files import guard_files
 from simdist.runs.launch.folder import LaunchFolder
 from simdist.runs.launch.imported_losses import extend_launch, read_losses
 from simdist.runs.launch.record import LaunchRecord
@@ -55,7 +55,10 @@ def launch_script(
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
         folder = recorder.folder
+        file_notes: list[str] = []
         try:
+            if spec.shapes_only:
+                spec = replace(spec, scratch=ranks.enter_context(guard_files(spec, folder, file_notes)))
             messages = ranks.enter_context(_start_ranks(settings, spec, ray_address, stdout))
         except BaseException:
             roll_back()
@@ -86,6 +89,7 @@ def launch_script(
         notes = [
             *outcome.notes,
             *review_shapes(outcome.shapes),
+            *file_notes,
             *(_review(results, outcome) if status == "done" else ()),
         ]
         entries: dict[str, Any] = {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes}
@@ -148,7 +152,7 @@ def _start_ranks(
     if engine.name != "ray":
         if ray_address is not None:
             raise InputError(f"--ray-address: got an address with engine {engine.name!r}; expected --engine ray")
-        return _run_on_shapes(spec, stdout) if spec.shapes_only else closing(run_on_local_host(spec, stdout))
+        return closing(run_on_local_host(spec, stdout))
     if ray_address is None:
         preload_workers()
     else:
@@ -156,14 +160,6 @@ def _start_ranks(
     from simdist.ray.script_hosts import run_on_ray_hosts  # Imported lazily: it loads torch.
 
     return run_on_ray_hosts(spec, engine, ray_address, stdout)
-
-
-@contextmanager
-def _run_on_shapes(spec: ScriptSpec, stdout: int | None) -> Iterator[Iterator[HostMessage]]:
-    with locked_tempdir() as scratch:
-        (scratch / START_FILE).touch()
-        with closing(run_on_local_host(replace(spec, scratch=str(scratch)), stdout)) as messages:
-            yield messages
 
 
 def _hash_script(spec: ScriptSpec) -> str | None:

@@ -1,4 +1,4 @@
-"""What a launch with ``--shapes-only`` adds to its summary: peak memory, and notes on placeholders and files."""
+"""What a launch with ``--shapes-only`` adds to its summary: peak memory, and a note on placeholders."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from simdist.launcher.protocol import ShapeReport
 from simdist.timing.compute.device_specs import SAFETY_MARGIN
 from simdist.timing.compute.settings import ComputeSettings
 
-#: The most lines, and the most files, that a note names.
-_MAX_LINES, _MAX_FILES = 12, 4
+#: The most lines that a note names.
+_MAX_LINES = 12
 
 
 def summarize_memory(reports: Sequence[tuple[int, ShapeReport]], compute: ComputeSettings) -> dict[str, Any]:
@@ -35,12 +35,10 @@ def assess_memory(memory: Mapping[str, Any], compute: ComputeSettings) -> dict[s
 
 
 def review_shapes(reports: Sequence[tuple[int, ShapeReport]]) -> list[str]:
-    """Return the notes on the lines that read placeholders, and on the files that were left alone."""
+    """Return the note on the lines that read placeholders, if any did."""
     notes = []
     if lines := join_first([*dict.fromkeys(line for _, report in reports for line in report.reads)], _MAX_LINES):
         notes.append(
             f"these lines read placeholders, so their output means nothing and their branches may differ: {lines}"
         )
-    if files := join_first([*dict.fromkeys(file for _, report in reports for file in report.spared)], _MAX_FILES):
-        notes.append(f"--shapes-only saves no weights and changes no existing file, so it left out changes to {files}")
     return notes

@@ -90,7 +90,7 @@ def change_files(state):
     Path("old/deleted").touch()
     Path("old/deleted").unlink()
     Path("old").rename("older")
-    shutil.rmtree("old")
+    shutil.rmtree("older", ignore_errors=True)
     Path("old").mkdir()
 
 
