@@ -24,7 +24,11 @@ from typing import Any
 
 from simdist.launcher.shapes.scratch import LOCK, PARTIAL_DOWNLOAD, Scratch, is_within
 
-_open, _remove, _replace, _symlink = io.open, os.remove, os.replace, os.symlink
+# The functions from before the patches.
+_open = io.open
+_remove = os.remove
+_replace = os.replace
+_symlink = os.symlink
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STREAMS = ("/dev/std", "/dev/fd/", "/proc/", "/sys/")
 
@@ -46,7 +50,7 @@ class FileGuard:
             (io, ("open",), self._open_file),
             (os, ("open",), self._open_descriptor),
             (os, ("remove", "unlink", "rmdir"), self._delete),
-            (os, ("utime", "chmod", "chown"), self._change_status),
+            (os, ("utime", "chmod", "chown", "lchown", "setxattr", "removexattr"), self._change_status),
             (os, ("truncate",), self._truncate),
             (os, ("mkdir",), self._make_folder),
             (shutil, ("rmtree",), self._delete_tree),
@@ -61,11 +65,15 @@ class FileGuard:
         ]
         accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10's pathlib keeps its own references
         for owner, names, wrapper in wrappers:
-            for name in names:
+            for name in filter(functools.partial(hasattr, owner), names):
                 original = getattr(owner, name)
-                setattr(owner, name, functools.wraps(original)(functools.partial(wrapper, original)))
+                patched = functools.wraps(original)(functools.partial(wrapper, original))
+                setattr(owner, name, patched)
                 if getattr(accessor, name, None) is original:
-                    setattr(accessor, name, getattr(owner, name))
+                    setattr(accessor, name, patched)
+                for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+                    if original in functions:
+                        functions.add(patched)
         if numpy_files := sys.modules.get("numpy.lib._datasource"):  # behind savetxt and loadtxt
             numpy_files._file_openers._file_openers[None] = builtins.open
         sys.addaudithook(self._create_audit_hook())
@@ -168,7 +176,7 @@ class FileGuard:
     def _change_status(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
         if not isinstance(path, int):
             real = _locate(path, kwargs.get("dir_fd"))
-            if kwargs.get("follow_symlinks", True):
+            if kwargs.get("follow_symlinks", original.__name__ != "lchown"):
                 real = os.path.realpath(real)
             if self._is_protected(real) or os.path.exists(self._name_shadow(real)):
                 self._spare(real)

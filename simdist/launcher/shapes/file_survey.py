@@ -13,10 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from simdist.launcher.shapes.namespaces import read_ids
 from simdist.launcher.shapes.scratch import read_signature
 
 #: The most entries that a search visits in all, and in one directory.
-MAX_ENTRIES, MAX_FOLDER_ENTRIES = 5000, 1000
+MAX_ENTRIES = 5000
+MAX_FOLDER_ENTRIES = 1000
 #: File systems and directories that are interfaces of the kernel rather than storage.
 _KERNEL_TYPES = frozenset({"autofs", "devpts", "devtmpfs", "hugetlbfs", "mqueue", "nsfs", "proc", "rpc_pipefs"})
 _KERNEL_PATHS = re.compile(r"/dev$|/(proc|sys)(/|$)")
@@ -162,11 +164,8 @@ class Survey:
 
 
 def _list_mapped_ids(table: str, own: int) -> list[range]:
-    """Return the IDs that the launch's namespace will map. Only root needs no new one."""
-    if os.geteuid() != 0:
-        return [range(own, own + 1)]
-    rows = [line.split() for line in Path("/proc/self", table).read_text().splitlines()]
-    return [range(int(first), int(first) + int(count)) for first, _, count in rows]
+    """Return the IDs that the launch's namespace will map. Only root can map those of others."""
+    return read_ids(table) if os.geteuid() == 0 else [range(own, own + 1)]
 
 
 def _translate_mode(path: str, status: os.stat_result) -> int:

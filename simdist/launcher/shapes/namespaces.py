@@ -6,9 +6,15 @@ import ctypes
 import os
 from pathlib import Path
 
-_NEW_MOUNTS, _NEW_USERS = 0x20000, 0x10000000
-_READ_ONLY, _REMOUNT, _BIND, _MOVE, _RECURSIVE = 0x1, 0x20, 0x1000, 0x2000, 0x4000
-_UNBINDABLE, _SLAVE = 0x20000, 0x80000
+_NEW_MOUNTS = 0x20000
+_NEW_USERS = 0x10000000
+_READ_ONLY = 0x1
+_REMOUNT = 0x20
+_BIND = 0x1000
+_MOVE = 0x2000
+_RECURSIVE = 0x4000
+_UNBINDABLE = 0x20000
+_SLAVE = 0x80000
 #: ``nosuid``, ``nodev`` and ``noexec``, which an unprivileged remount must repeat.
 _RESTRICTIONS = 0x2 | 0x4 | 0x8
 _DETACH = 0x2
@@ -29,8 +35,11 @@ def enter_namespace() -> None:
     """Give this process, which must have one thread, its own mounts. Its user and group stay the same."""
     user = os.geteuid()
     group = os.getegid()
-    if user == 0:  # in a user namespace, root would lose access to the files of others
-        _call("unshare", _NEW_MOUNTS)
+    if user == 0:
+        try:
+            _call("unshare", _NEW_MOUNTS)
+        except PermissionError:  # as in a container
+            _enter_as_root()
     else:
         _call("unshare", _NEW_USERS | _NEW_MOUNTS)
         Path("/proc/self/setgroups").write_bytes(b"deny")
@@ -40,8 +49,38 @@ def enter_namespace() -> None:
     _mount("none", "/", _SLAVE | _RECURSIVE)
 
 
+def _enter_as_root() -> None:
+    """Enter a user namespace in which root keeps its access to the files of others. Only an outsider can map them."""
+    process = os.getpid()
+    reader, writer = os.pipe()
+    if (helper := os.fork()) == 0:
+        try:
+            os.close(writer)
+            os.read(reader, 1)
+            for table in ("uid_map", "gid_map"):
+                rows = [f"{ids.start} {ids.start} {ids.stop - ids.start}\n" for ids in read_ids(table)]
+                Path(f"/proc/{process}", table).write_text("".join(rows))
+            os._exit(0)
+        finally:
+            os._exit(1)
+    os.close(reader)
+    try:
+        _call("unshare", _NEW_USERS | _NEW_MOUNTS)
+    finally:
+        os.close(writer)
+        status = os.waitpid(helper, 0)[1]
+    if status != 0:
+        raise OSError("root cannot keep its identity in a user namespace")
+
+
+def read_ids(table: str) -> list[range]:
+    """Return the IDs that exist for this process. ``table`` is ``uid_map`` or ``gid_map``."""
+    rows = [line.split() for line in Path("/proc/self", table).read_text().splitlines()]
+    return [range(int(first), int(first) + int(count)) for first, _, count in rows]
+
+
 def drop_capabilities() -> None:
-    """Give up the privileges of a new user namespace, with which the script could ignore permissions."""
+    """Give up the privileges of a new user namespace, with which an ordinary user could ignore permissions."""
     if os.geteuid() != 0:
         _call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)())
 

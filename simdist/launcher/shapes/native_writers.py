@@ -20,7 +20,7 @@ MAX_COPIED_BYTES = 2**28
 
 
 class _Writer(NamedTuple):
-    """A function that opens the path in its argument ``keyword``, which is at ``position``.
+    """A function or class that opens the path in its argument ``keyword``, which is at ``position``.
 
     Attributes:
         mode: How it opens the file, as for ``open``.
@@ -35,11 +35,17 @@ class _Writer(NamedTuple):
 
 
 _WRITERS = {
-    "safetensors": [_Writer("serialize_file", 1, "filename"), _Writer("safe_open", 0, "filename", "r")],
+    "safetensors": [_Writer("serialize_file", 1, "filename")],
     "safetensors.numpy": [_Writer("save_file", 1, "filename"), _Writer("load_file", 0, "filename", "r")],
     "safetensors.torch": [_Writer("save_file", 1, "filename"), _Writer("load_file", 0, "filename", "r")],
     "sqlite3": [_Writer("connect", 0, "database", "r+"), _Writer("dbapi2.connect", 0, "database", "r+")],
     "h5py": [_Writer("File.__init__", 1, "name", "r", has_mode=True)],
+    "pyarrow": [
+        _Writer("OSFile", 1, "path", "r", has_mode=True),
+        _Writer("memory_map", 0, "path", "r", has_mode=True),
+        _Writer("output_stream", 0, "source"),
+    ],
+    "pyarrow.ipc": [_Writer("RecordBatchFileWriter.__init__", 1, "sink")],
     "pyarrow.parquet": [_Writer("ParquetWriter.__init__", 1, "where"), _Writer("read_table", 0, "source", "r")],
     "pyarrow.feather": [_Writer("write_feather", 1, "dest"), _Writer("read_table", 0, "source", "r")],
     "pyarrow.csv": [_Writer("write_csv", 1, "output_file"), _Writer("read_csv", 0, "input_file", "r")],
@@ -60,8 +66,12 @@ def _patch_module(guard: FileGuard, module: ModuleType) -> None:
     for writer in _WRITERS[module.__name__]:
         *parents, name = writer.name.split(".")
         owner = functools.reduce(lambda parent, child: getattr(parent, child, None), parents, module)
-        if hasattr(owner, name):
-            setattr(owner, name, _redirect_path(guard, writer, getattr(owner, name)))
+        original = getattr(owner, name, None)
+        if isinstance(original, type):  # a native class cannot be changed
+            construct = _redirect_path(guard, writer, original.__new__)
+            setattr(owner, name, type(name, (original,), {"__new__": construct, "__module__": module.__name__}))
+        elif original is not None:
+            setattr(owner, name, _redirect_path(guard, writer, original))
 
 
 def _redirect_path(guard: FileGuard, writer: _Writer, original: Callable[..., Any]) -> Callable[..., Any]:

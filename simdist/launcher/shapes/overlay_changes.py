@@ -59,7 +59,8 @@ class OverlayChanges:
                     self._spare(os.path.join(folder, name))
         for name in names:
             if (path := os.path.join(folder, name)) != self._ignored:
-                self._compare(os.path.join(upper, name), path, is_replaced)
+                with suppress(FileNotFoundError):  # a daemon of the script is still at work
+                    self._compare(os.path.join(upper, name), path, is_replaced)
 
     def _compare(self, source: str, path: str, is_replaced: bool) -> None:
         new = os.lstat(source)
@@ -94,8 +95,8 @@ class OverlayChanges:
 
     def _create(self, source: str, path: str) -> bool:
         """Create ``path`` from ``source``, and return False if it is left out."""
-        status = os.lstat(source)
         try:
+            status = os.lstat(source)
             if stat.S_ISDIR(status.st_mode):
                 return self._create_folder(source, path, status)
             if not (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):  # a socket, or a deletion's mark
@@ -107,7 +108,8 @@ class OverlayChanges:
         except FileExistsError:
             self.spared.append(path)
         except OSError as error:
-            self.lost[path] = error.strerror or str(error)
+            if os.path.lexists(source):
+                self.lost[path] = error.strerror or str(error)
         return True
 
     def _create_folder(self, source: str, path: str, status: os.stat_result) -> bool:

@@ -13,7 +13,8 @@ from pathlib import Path
 #: Near the start of each file that stands in for a checkpoint. Such files are not kept.
 NO_WEIGHTS = "no weights: written under simdist launch --shapes-only"
 #: The endings of locks and of partial downloads, which belong to whichever process uses them.
-LOCK, PARTIAL_DOWNLOAD = ".lock", ".incomplete"
+LOCK = ".lock"
+PARTIAL_DOWNLOAD = ".incomplete"
 
 
 @dataclass

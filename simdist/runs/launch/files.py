@@ -28,8 +28,8 @@ from simdist.machine.tempdirs import keep_tempdir, locked_tempdir, remove_abando
 
 #: The most files that a note names.
 _MAX_FILES = 12
-#: The file systems that can receive the changes of an overlay. NFS and overlays cannot.
-_DISKS, _MEMORY = ("ext4", "ext3", "xfs", "btrfs", "f2fs", "zfs", "bcachefs"), "tmpfs"
+#: The file systems that can receive the changes of an overlay, as tmpfs can. NFS and overlays cannot.
+_DISKS = ("ext4", "ext3", "xfs", "btrfs", "f2fs", "zfs", "bcachefs")
 #: A folder with less free space, such as a container's /dev/shm, is too small for the script's new files.
 _MIN_FREE_BYTES = 2**30
 _QUOTED_PATH = re.compile(r"""["']((?:~|\.\.)?/[^"'{\n]+)""")
@@ -55,7 +55,7 @@ def _choose_parent() -> Path | None:
     except OSError:
         return None
     candidates = [Path(name).resolve() for name in (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm")]
-    for wanted in (_DISKS, (_MEMORY,)):
+    for wanted in (_DISKS, ("tmpfs",)):
         for folder in candidates:
             kind = next((kinds[place] for place in (folder, *folder.parents) if place in kinds), None)
             if kind in wanted and os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= _MIN_FREE_BYTES:

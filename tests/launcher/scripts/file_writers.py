@@ -54,6 +54,13 @@ def save_parquet(file):
     assert len(pq.read_table(str(file))) == 1
 
 
+def save_frame(file):
+    import pandas as pd
+
+    pd.DataFrame({"x": [1]}).to_parquet(file)
+    assert len(pd.read_parquet(file)) == 1
+
+
 def save_archive(file):
     import torch
 
@@ -128,6 +135,7 @@ WRITERS = {
     "memmap": map_array,
     "safetensors": save_safetensors,
     "parquet": save_parquet,
+    "pandas": save_frame,
     "sqlite": insert_row,
     "torch_archive": save_archive,
 }
