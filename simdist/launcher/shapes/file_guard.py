@@ -31,6 +31,7 @@ _replace = os.replace
 _symlink = os.symlink
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STREAMS = ("/dev/std", "/dev/fd/", "/proc/", "/sys/")
+_FOREIGN_FOLDER = "--shapes-only cannot write in this directory of another user or group; name it in a script argument"
 
 
 class FileGuard:
@@ -205,6 +206,10 @@ class FileGuard:
         except FileExistsError:
             if _locate(path, kwargs.get("dir_fd")) not in self._spared:  # otherwise the script believes it to be gone
                 raise
+        except OSError as error:
+            if error.errno == errno.EOVERFLOW:
+                error.strerror = _FOREIGN_FOLDER
+            raise
 
     def _move(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         source = _locate(src, kwargs.get("src_dir_fd"))
@@ -284,7 +289,7 @@ def _call_with_copy_up(open_file: Callable[..., Any], path: Any, *args: Any, **k
         if error.errno != errno.EOVERFLOW:
             raise
         if not os.path.isfile(path):
-            error.strerror = "an overlay cannot write below another owner's directory; set SIMDIST_NO_OVERLAY=1"
+            error.strerror = _FOREIGN_FOLDER
             raise
     real = os.path.realpath(os.fsdecode(path))
     shutil.copy2(real, draft := f"{real}.{os.getpid()}")

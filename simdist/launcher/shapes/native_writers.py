@@ -65,12 +65,16 @@ def guard_native_writers(guard: FileGuard) -> None:
 def _patch_module(guard: FileGuard, module: ModuleType) -> None:
     for writer in _WRITERS[module.__name__]:
         *parents, name = writer.name.split(".")
-        owner = functools.reduce(lambda parent, child: getattr(parent, child, None), parents, module)
-        original = getattr(owner, name, None)
+        owner: Any = module
+        for parent in parents:
+            owner = getattr(owner, parent, None)
+        if owner is None or not hasattr(owner, name):  # another version of the library
+            continue
+        original = getattr(owner, name)
         if isinstance(original, type):  # a native class cannot be changed
             construct = _redirect_path(guard, writer, original.__new__)
             setattr(owner, name, type(name, (original,), {"__new__": construct, "__module__": module.__name__}))
-        elif original is not None:
+        else:
             setattr(owner, name, _redirect_path(guard, writer, original))
 
 
