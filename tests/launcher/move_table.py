@@ -111,6 +111,8 @@ MOVES = {
     "reload(module(x), None).weight": NEW,
     "pickle.loads(pickle.dumps(x))": NEW,
     "reload(x, 'cpu')": NEW_ON_HOST,
+    "reload(module(x), 'cpu').weight": NEW_ON_HOST,
+    "reload(module(x), GPU).weight": NEW_ON_GPU,
     "reload(x, CPU)": NEW_ON_HOST,
     "reload(x, lambda storage, location: storage)": NEW_ON_HOST,
     "reload(x, {f'{GPU}:0': 'cpu'})": NEW_ON_HOST,

@@ -53,6 +53,24 @@ def _restore_storage(size: int, dtype: torch.dtype) -> Any:
     return typed(wrap_storage=allocate_storage(size), dtype=dtype, _internal=True)
 
 
+def _load_shapes(file: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Read what :class:`_ShapePickler` has written, given the arguments of ``torch.load``."""
+    serialization: Any = torch.serialization
+    restore = serialization._get_restore_location(map_location)
+
+    def restore_in_place(size: int, dtype: torch.dtype) -> Any:
+        storage = _restore_storage(size, dtype)
+        storage._untyped_storage = restore(storage._untyped_storage, "cpu")
+        return storage
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            found = super().find_class(module, name)
+            return restore_in_place if found is _restore_storage else found
+
+    return Unpickler(file).load()
+
+
 def replace_checkpoints(context: RankContext) -> None:
     """Guard existing files, and patch torch's and safetensors' functions that save and load."""
     guard = FileGuard(context.spec.scratch)
@@ -99,11 +117,11 @@ def _replace_serialization(context: RankContext, guard: FileGuard) -> None:
                 return load(f, *args, **{**kwargs, "mmap": True})
             with open(f, "rb") as file:
                 if file.read(len(header)) == header:
-                    return pickle.load(file)
+                    return _load_shapes(file, *args, **kwargs)
         else:
             start = f.tell()
             if f.read(len(header)) == header:
-                return pickle.load(f)
+                return _load_shapes(f, *args, **kwargs)
             f.seek(start)
         return load(f, *args, **kwargs)
 
