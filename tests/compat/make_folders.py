@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
-RELEASES = ("b096ffa", "2592e72", "57853e25")
+RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -65,6 +65,7 @@ for step in range(4):
     optimizer.zero_grad()
     print("loss", loss.item())
 """
+CURVE = "step,train_loss,val_loss\n10,5.1,5.2\n30,4.0,4.2\n62,3.3,3.6\n"
 MEASUREMENTS = ("iperf3_bidir.txt", "ping.txt", "nccl_1x4.txt")
 INPUTS = {
     **{f"{name}.yaml": scenario for name, scenario in SCHEDULE_RUNS.items()},
@@ -79,6 +80,8 @@ INPUTS = {
     },
     "model.yaml": {**SCENARIO, "workload": {"name": "byte_gpt", "width": 16, "depth": 1, "heads": 2, "context": 8}},
 }
+#: Folders that keep a retiming, besides ``run``.
+RETIMED = ("imported", "imported_launch", "shapes", "extended")
 COMMANDS = {
     "run": "run tiny.yaml --quiet --out=run",
     "events": "run events.yaml --quiet --out=events",
@@ -94,16 +97,27 @@ COMMANDS = {
     "ranking": "plan model.yaml --sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms --tokens=1M --compare --out=ranking",
     "link": "calibrate iperf3_bidir.txt ping.txt --out=link.yaml",
     "cluster": "calibrate nccl_1x4.txt --out=cluster.yaml",
+    "imported": "plan model.yaml --sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms --set=schedule.name=diloco "
+    "--set=schedule.every=4 --losses=curve.csv --out=imported",
+    "imported_launch": "launch --shapes-only --workers=2 --losses=curve.csv --out=imported_launch train.py",
+    "shapes": "launch --shapes-only --max-steps=3 --workers=2 --out=shapes train.py",
+    "extended": "run gossip.yaml --quiet --set=steps=4 --set=checkpoint.every=4 --set=checkpoint.keep=1 --out=extended",
+    "extension": "resume extended --quiet --set=steps=6",
+    "unequal": "plan model.yaml --site=2xh100 --site=1xa100,500Mbit/s,up=50Mbit/s,20ms --link=1Gbit/s,30ms "
+    "--tokens=1M --compare --out=unequal",
+    **{f"{kind}_retiming": f"retime {kind} --over=network.bandwidth=10Mbit/s" for kind in RETIMED},
 }
 #: The first command that a release lacks; it lacks the later ones too.
-FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline"}
-OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf", "train.py")
+FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline", "57853e25": "imported"}
+OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
+TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE}
 
 
 def write_inputs(folder):
     for name, data in INPUTS.items():
         (folder / name).write_text(json.dumps(data))
-    (folder / "train.py").write_text(SCRIPT)
+    for name, text in TEXT_INPUTS.items():
+        (folder / name).write_text(text)
     for name in MEASUREMENTS:
         shutil.copy(FIXTURES.parents[1] / "calibration" / "data" / name, folder)
 
@@ -116,8 +130,9 @@ def anonymize(file, scratch):
 
         scenario.write_text(text.replace(scratch, "."))
         environment["scenario_sha256"] = hash_scenario(read_yaml(scenario))
-    environment["host"] |= {"name": "host", "platform": "Linux"}
-    environment["git_revision"] = None
+    for start in (environment, *environment.get("resumed", [])):
+        start["host"] |= {"name": "host", "platform": "Linux"}
+        start["git_revision"] = None
     for node in environment.get("nodes", []):
         node["name"] = "host"
     file.write_text(json.dumps(environment, indent=1) + "\n")
@@ -139,7 +154,7 @@ def main(release):
                 if end.code:
                     raise
         shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(scratch, target, ignore=shutil.ignore_patterns(*OMITTED, *INPUTS, *MEASUREMENTS))
+        shutil.copytree(scratch, target, ignore=shutil.ignore_patterns(*OMITTED, *INPUTS, *TEXT_INPUTS, *MEASUREMENTS))
     for file in target.rglob("environment.json"):
         anonymize(file, scratch)
 

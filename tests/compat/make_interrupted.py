@@ -72,6 +72,13 @@ RESOLVED_DIFFERENTLY = {
     "folder-window": FOLDER_MODEL
     | {"model": f"{MODELS}/third", "config": {"use_sliding_window": True, "sliding_window": 2}},
 }
+LORA = FOLDER_MODEL | {
+    "model": f"{MODELS}/first",
+    "config": {"max_position_embeddings": 32},
+    "context": 32,
+    "corpus": "file:tests/compat/fixtures/chat.jsonl",
+    "lora": {"rank": 2, "target_modules": ["q_proj", "v_proj"]},
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -95,6 +102,7 @@ CASES = {
     "gpt_neox": {"workload": GPT_NEOX, "optimizer": {"name": "muon", "lr": 0.1}, "mesh": {"replicas": 1}},
     "bart": {"workload": BART, "mesh": {"replicas": 1}},
     **{name: {"workload": workload, "mesh": {"replicas": 1}} for name, workload in RESOLVED_DIFFERENTLY.items()},
+    "lora-chat": {"workload": LORA, "schedule": {"name": "diloco", "every": 2}},
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "sparseloco": {"schedule": {"name": "sparseloco", "every": 2}},

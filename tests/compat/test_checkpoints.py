@@ -31,7 +31,8 @@ CHECKPOINTED = [
     "2592e72/async_server",
     "2592e72/gossip",
     "57853e25/orth_dion-fsdp",
-    *(f"57853e25/noisy-{name}" for name in SCHEDULE_RUNS),
+    *(f"{release}/noisy-{name}" for release in ("57853e25", "02774dd4") for name in SCHEDULE_RUNS),
+    *(f"02774dd4/{name}" for name in ("orth_dion-fsdp", "demo-ddp", "sparseloco", "async_server")),
 ]
 
 

@@ -14,11 +14,13 @@ from simdist.files.yaml_io import parse_yaml
 from simdist.results.compare.comparison import compare
 from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
 from simdist.results.reporting.headline import state_conclusion
-from tests.compat.make_folders import COMMANDS, FIXTURES, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
+from tests.compat.make_folders import COMMANDS, FIXTURES, RETIMED, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3}
+REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4}
+FORMATS = REVISIONS | {"02774dd4": 3}
+LAUNCHES = ("launch", "imported_launch", "shapes")
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
@@ -27,7 +29,8 @@ FOLDERS = [
 ]
 each_release = pytest.mark.parametrize("release", REVISIONS)
 second_release = pytest.mark.parametrize("release", ["2592e72"])
-third_release = pytest.mark.parametrize("release", ["57853e25"])
+since_third_release = pytest.mark.parametrize("release", ["57853e25", "02774dd4"])
+fourth_release = pytest.mark.parametrize("release", ["02774dd4"])
 
 
 @pytest.fixture
@@ -61,15 +64,44 @@ def test_load_retime_and_report(cli, release, kind):
         stored = pandas.read_parquet(run.folder / "steps.parquet")
         assert run.steps[stored.columns].equals(stored)
         assert run.ledger[(ledger := pandas.read_parquet(run.folder / "ledger.parquet")).columns].equals(ledger)
-        if kind != "launch":
+        if kind not in LAUNCHES:
             assert run.scenario.optimizer.lr == run.record.saved["optimizer"]["lr"]
-        assert infer_format(run.record.environment) == infer_revision(run.record.environment) == REVISIONS[release]
+        assert json.loads((run.folder / "summary.json").read_text()).items() <= run.summary.items()
+        assert infer_format(run.record.environment) == FORMATS[release]
+        assert infer_revision(run.record.environment) == REVISIONS[release]
         if kind != "events":  # an asynchronous run's losses depend on its network
             [slower] = run.retime(bandwidth="1Mbit/s")
             assert slower.summary["simulated_seconds"] > run.summary["simulated_seconds"]
             assert slower.summary["sent_bytes_total"] == run.summary["sent_bytes_total"]
     assert Path(cli(f"report {kind}")["report"]).is_file()
-    assert not compare([Path(kind)]).notices()
+    notes = loaded.summary.get("notes", []) if kind in LAUNCHES else []
+    assert compare([Path(kind)]).notices() == [f"train.py: {note}." for note in notes]
+
+
+def assert_same_timing(folder, stored):
+    """Compare the times and bytes of each step and each transfer with those in the folder ``stored``."""
+    for table in ("steps", "ledger"):
+        expected = pandas.read_parquet(stored / f"{table}.parquet").filter(regex="bytes|(?<!wall)_seconds")
+        actual = pandas.read_parquet(folder / f"{table}.parquet")[expected.columns]
+        pandas.testing.assert_frame_equal(actual, expected, rtol=1e-9, atol=1e-15)
+
+
+@pytest.mark.sample(2)
+@fourth_release
+@pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED])
+def test_retiming_repeats_the_stored_times(cli, kind):
+    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
+    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
+    if kind in ("run", *RETIMED):
+        assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path(kind, "retimed/bandwidth=10Mbit-s"))
+
+
+@fourth_release
+def test_extended_event_driven_run_extends_again(cli):
+    cli("resume extended --quiet --set=steps=7")
+    extended, whole = simdist.load("extended"), simdist.load("gossip")
+    assert list(extended.steps.train_loss) == pytest.approx(list(whole.steps.train_loss), rel=1e-5)
+    assert_same_timing(extended.folder, whole.folder)
 
 
 @each_release
@@ -136,7 +168,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
 
 
 @pytest.mark.sample(1)
-@third_release
+@since_third_release
 @pytest.mark.parametrize("kind", [*SCHEDULE_RUNS, pytest.param("launch", marks=pytest.mark.slow)])
 def test_rerun_repeats_the_stored_results(cli, kind):
     cli(f"run {kind} --out=new")
@@ -147,19 +179,22 @@ def test_rerun_repeats_the_stored_results(cli, kind):
 
 
 @pytest.mark.slow
-@third_release
-def test_ranked_plan_is_planned_again_with_the_stored_results(cli):
-    stored = json.loads(Path("ranking/plan.json").read_text())["methods"]
-    plans = cli("plan ranking")["plans"]
+@pytest.mark.exhaustive(keep=["57853e25-ranking", "02774dd4-unequal"])
+@pytest.mark.parametrize(
+    ("release", "kind"), [("57853e25", "ranking"), ("02774dd4", "ranking"), ("02774dd4", "unequal")]
+)
+def test_ranked_plan_is_planned_again_with_the_stored_results(cli, release, kind):
+    stored = json.loads(Path(kind, "plan.json").read_text())["methods"]
+    plans = cli(f"plan {kind}")["plans"]
     for (name, plan), method in zip(plans.items(), stored, strict=True):
-        if name in ("SparseLoCo", "DeMo"):  # numerics revision 4 lowers their density
+        if release == "57853e25" and name in ("SparseLoCo", "DeMo"):  # numerics revision 4 lowers their density
             assert 0.99 * method["step_seconds"] < plan["step_seconds"] < method["step_seconds"]
         else:
             assert plan["step_seconds"] == pytest.approx(method["step_seconds"])
 
 
 @pytest.mark.sample(1)
-@third_release
+@since_third_release
 @pytest.mark.parametrize("kind", ["link", "cluster"])
 def test_calibrated_network_applies_and_can_be_fitted_again(cli, kind):
     stored = parse_yaml(Path(f"{kind}.yaml").read_text(), kind)["network"]
@@ -192,6 +227,7 @@ def rename_methods():
         ("2592e72", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("2592e72", ["Paper", "Code"]),
         ("57853e25", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("02774dd4", ["Orth-Dion", "Orth-Dion (momentum)"]),
     ],
 )
 def test_repeat_and_extend_study(cli, labels):

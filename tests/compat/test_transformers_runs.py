@@ -5,6 +5,7 @@ import pickle
 import shutil
 from pathlib import Path
 
+import pandas
 import pytest
 import torch
 
@@ -20,7 +21,10 @@ from tests.compat.test_checkpoints import FIXTURES, assert_original_losses, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.results.numerics.NumericsWarning")]
 
-FOLDER_RUNS = [*(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY), "57853e25/folder-width", "57853e25/folder-window"]
+FOLDER_RUNS = [
+    *(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY),
+    *("57853e25/folder-width", "57853e25/folder-window", "02774dd4/folder-width"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -28,13 +32,14 @@ def _inputs(tmp_path, monkeypatch):
     """Work in a folder with a copy of the corpus and the models, whose paths in the fixtures are relative."""
     for name in ("corpus", "models"):
         shutil.copytree(FIXTURES / name, tmp_path / "tests/compat/fixtures" / name)
+    shutil.copy(FIXTURES / "chat.jsonl", tmp_path / "tests/compat/fixtures")
     monkeypatch.chdir(tmp_path)
 
 
 def copy_run(case, parent):
     """Copy a fixture, and make its model's path absolute, as the release stored it."""
     run = test_checkpoints.copy_run(case, parent)
-    for file in (run / "scenario.yaml", *run.glob("checkpoints/*/manifest.json")):
+    for file in (run / "scenario.yaml", run / "environment.json", *run.glob("checkpoints/*/manifest.json")):
         file.write_text(file.read_text().replace(MODELS, str(Path(MODELS).resolve())))
     return run
 
@@ -62,6 +67,18 @@ def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
     if "seq2seq" not in case:  # a plan cannot trace mBART
         untied = sum(x.numel() for name, x in stored.items() if name != "lm_head.weight")
         assert simdist.plan(str(run)).parameters == simdist.plan(str(again.folder)).parameters == untied
+
+
+def test_lora_run_on_chat_records_opens_and_resumes(tmp_path):
+    run = copy_run("02774dd4/lora-chat", tmp_path)
+    before = simdist.load(run).parameters
+    resumed = simdist.resume(run, progress=False)
+    assert_original_losses(run)
+    trained = {name for name, x in resumed.parameters.items() if not x.equal(before[name])}
+    assert trained == {name for name in before if "lora_" in name} != set()
+    assert read_json(run / "model/adapter_config.json")["r"] == 2
+    stored = pandas.read_parquet(run / test_checkpoints.CHECKPOINT / "steps.parquet")
+    assert resumed.steps[stored.columns][:INTERRUPT_AT].equals(stored)
 
 
 def test_checkpoint_opens_after_a_later_release_failed_to_resume_it(tmp_path):
