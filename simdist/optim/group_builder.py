@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -11,7 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from simdist.errors import InputError, suggest
-from simdist.optim.group_settings import ParamGroup, get_default_rates
+from simdist.optim.group_settings import ParamGroup, check_rates, describe_unused_keys, get_default_rates
 from simdist.optim.process_groups import ProcessGroups
 from simdist.optim.roles import (
     HIDDEN_ROLES,
@@ -34,6 +35,9 @@ class GroupBuilder:
             groups that it passes to stay as they are.
         needs_ddp_check: Whether the next step must check again that the optimizer replaces DDP's whole all-reduce.
     """
+
+    #: The group keys that a warning has named. It is a class attribute because earlier pickles lack it.
+    _reported_keys: frozenset[str] = frozenset()
 
     def __init__(self, module: nn.Module | None, patterns: Mapping[str, str]) -> None:
         self.names: dict[Tensor, str] = {}
@@ -114,17 +118,34 @@ class GroupBuilder:
                 )
 
     def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]], process_groups: ProcessGroups) -> None:
-        """Raise InputError if parameters are missing, which a script can add until it takes a step."""
+        """Check the groups, to which a script can add until it takes a step. Warn once if none has a hidden matrix.
+
+        Raises:
+            InputError: If a rate is invalid, or parameters are flattened or missing.
+        """
+        check_rates(groups)
+        if self._unassigned:
+            check_not_flattened(rule, self.names, self._unassigned)
+            self._unassigned.clear()
         if self._expects_matrices and _separates_matrices(rule) and all(g["role"] not in HIDDEN_ROLES for g in groups):
             roles = [f"{name} ({group['role']})" for group in groups for name in group["param_names"]]
-            raise InputError(
-                f"got no hidden matrix among {', '.join(roles[:8])}, so only {rule.rule_for('vector').name} would run; "
-                f"expected one for {rule.name}. Select it with roles={{name: 'matrix'}}, or confirm with "
-                f"roles={{'*': 'vector'}}. {FLATTENED_HINT}"
+            warnings.warn(
+                f"got no hidden matrix among {', '.join(roles[:8])}, so {rule.rule_for('vector').name} trains every "
+                f"parameter and {rule.name} none. Select one with roles={{name: 'matrix'}}, or confirm with "
+                f"roles={{'*': 'vector'}}. {FLATTENED_HINT}",
+                stacklevel=1,
             )
+            self._expects_matrices = False
         if self.needs_ddp_check:
             process_groups.disable_ddp_reduction(self.names)
             self.needs_ddp_check = False
+
+    def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
+        """Warn once about each group key that has no effect. ``fixed`` holds the arguments that no group overrides."""
+        for key, message in describe_unused_keys(rule, groups, fixed).items():
+            if key not in self._reported_keys:
+                warnings.warn(message, stacklevel=1)
+                self._reported_keys |= {key}
 
     def _choose_role(self, param: Tensor, group: Mapping[str, Any]) -> str:
         return choose_role(self.names[param], param, self._patterns, group.get("role", self._inferred_roles.get(param)))

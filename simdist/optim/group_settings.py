@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, SupportsFloat
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -35,6 +35,8 @@ class ParamGroup(dict[str, Any]):
             for role in (self.get("role", "matrix"), "matrix", "vector"):
                 if key in (settings := vars(_get_role_rule(self._rule, role))):
                     return settings[key]
+        if key == "momentum":  # every key of the optimizer's ``defaults`` can be read
+            return None
         raise KeyError(key)
 
 
@@ -73,8 +75,18 @@ def have_same_layout(first: Rule, second: Rule) -> bool:
     return first is second or (type(first) is type(second) and describe(first) == describe(second))
 
 
-def check_group_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
-    """Raise InputError if a rate is invalid, or a setting would have no effect.
+def check_rates(groups: Sequence[Mapping[str, Any]]) -> None:
+    """Raise InputError if a rate is not a number. As in ``torch.optim``, a schedule may take it below zero."""
+    for index, group in enumerate(groups):
+        for key in ("lr", "weight_decay"):
+            try:
+                float(group[key])
+            except (TypeError, ValueError):
+                raise InputError(f"{key}: got {group[key]!r} in param_groups[{index}]; expected a number") from None
+
+
+def describe_unused_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> dict[str, str]:
+    """Return a message for each setting in ``groups`` that has no effect, by key.
 
     Scripts and schedulers assign a key in all groups, so it is enough that one of them uses it.
 
@@ -86,31 +98,39 @@ def check_group_keys(rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Map
     used: set[str] = set()
     unused: dict[str, int] = {}
     for index, group in enumerate(groups):
-        for key in ("lr", "weight_decay"):
-            # A schedule may round the learning rate to just below zero.
-            if not isinstance(group[key], SupportsFloat) or (key != "lr" and not float(group[key]) >= 0):
-                raise InputError(f"{key}: got {group[key]!r} in param_groups[{index}]; expected zero or more")
         own = _get_role_rule(rule, group["role"])
         for key in sorted(known & group.keys()):
             if key == "auxiliary":
                 # It takes effect only in a rule that delegates some of its matrices.
                 if key in vars(own) and type(own).suited is not Rule.suited:
                     used.add(key)
-                elif _replace_settings(rule, {key: group[key]}) != rule:
+                elif not _keeps_auxiliary(rule, group[key]):
                     unused[key] = index
             elif key in vars(own) or (key == "momentum" and _find_momentum_key(own)):
                 used.add(key)
             elif group[key] not in (None, given.get(key, False)):
                 unused[key] = index
-    for key, index in unused.items():
-        if key not in used:
-            group = groups[index]
-            settings = sorted(vars(_get_role_rule(rule, group["role"])).keys() - {"name", "auxiliary"})
-            raise InputError(
-                f"{key}: got {group[key]!r} in param_groups[{index}] (role {group['role']!r}), where it has no effect; "
-                f"expected one of {', '.join(settings)}"
-                + (". Give a cyclic scheduler cycle_momentum=False" if key == "momentum" else "")
-            )
+    return {key: _describe_unused_key(rule, groups[i], i, key) for key, i in unused.items() if key not in used}
+
+
+def _describe_unused_key(rule: Rule, group: Mapping[str, Any], index: int, key: str) -> str:
+    own = _get_role_rule(rule, group["role"])
+    settings = sorted(vars(own).keys() - {"name", "auxiliary"})
+    message = (
+        f"{key}: got {group[key]!r} in param_groups[{index}] (role {group['role']!r}), where it has no effect. The "
+        f"settings of {own.name} are {', '.join(settings)}"
+    )
+    if key == "momentum":
+        message += ". Give a cyclic scheduler cycle_momentum=False"
+    return message
+
+
+def _keeps_auxiliary(rule: Rule, value: Any) -> bool:
+    """Return whether ``value`` describes the auxiliary optimizer that the rule already has."""
+    try:
+        return _replace_settings(rule, {"auxiliary": value}) == rule
+    except InputError:
+        return False
 
 
 def _get_role_rule(rule: Rule, role: str) -> Rule:

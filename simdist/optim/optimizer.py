@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from abc import ABC
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
-from typing import Any, TypeAlias
+from typing import Any, SupportsIndex, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +18,7 @@ from simdist.errors import InputError
 from simdist.optim.collectives import run_program
 from simdist.optim.gradients import average_gradients, unscale_gradients
 from simdist.optim.group_builder import GroupBuilder
-from simdist.optim.group_settings import ParamGroup, check_group_keys, make_rule, select_rule
+from simdist.optim.group_settings import ParamGroup, make_rule, select_rule
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.roles import name_parameters
@@ -102,7 +103,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._refresh(collective=True)
         names, groups = self._builder.names, self._process_groups
         self._builder.check_before_step(self.rule, self.param_groups, groups)
-        check_group_keys(self.rule, self.param_groups, {"seed": self._seed, "factor_dtype": self._factor_dtype})
+        fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype}
+        self._builder.report_unused_keys(self.rule, self.param_groups, fixed)
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         if isinstance(found_inf, Tensor) and not unscale_gradients(names, groups, found_inf, scale):
             return loss
@@ -125,6 +127,18 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         for views in active:
             views.publish(self.state, stepped=True)
         return loss
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        axes = self._process_groups.by_axis
+        # Copies share the process groups, which cannot be pickled. Saving a scheduler also pickles its optimizer.
+        if not axes or is_called_from("copy"):
+            return super().__reduce_ex__(protocol)
+        warnings.warn(
+            f"a pickle of an optimizer that communicates over {' and '.join(axes)} holds its groups and state, but "
+            "cannot take steps; save its state_dict() to resume",
+            stacklevel=1,
+        )
+        return object.__new__, (torch.optim.Optimizer,), super().__getstate__()
 
     def __getstate__(self) -> dict[str, Any]:
         self._refresh()
@@ -232,7 +246,8 @@ class OrthDion(RuleOptimizerBase):
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
-    first beta; Orth-Dion's matrices have neither. Each step replaces the tensors in ``state``.
+    first beta. Orth-Dion's matrices have neither, so it does not affect them. Each step replaces the tensors in
+    ``state``.
 
     Examples:
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
@@ -259,7 +274,10 @@ class OrthDion(RuleOptimizerBase):
 
     Raises:
         InputError: If a setting, role or sharding is invalid, or parameters are flattened, as by FSDP1 or DeepSpeed.
-            The first step raises it if no role was given and no hidden matrix was found.
+
+    Warns:
+        UserWarning: In a step, once, if no role was given and no hidden matrix was found, or if a setting such as
+            ``amsgrad`` has no effect in any group.
     """
 
     def __init__(

@@ -7,6 +7,7 @@ parameter's rows is therefore a DTensor, and any other field that differs betwee
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from itertools import repeat
 from math import prod
@@ -120,10 +121,7 @@ def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -
     Raises:
         InputError: If a field is missing, belongs to another rank or has the wrong shape.
     """
-    values, fields = {}, stack.state._fields
-    for name, param in stack.params.items():
-        if foreign := sorted(_TORCH_KEYS.intersection(saved.get(param, ())).difference(fields)):
-            raise InputError(f"got the state {foreign} for {name!r}; expected only {', '.join(fields)}")
+    values = {}
     for field in describe_fields(stack):
         like = getattr(stack.state, field.name)
         entries = []
@@ -141,7 +139,18 @@ def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -
                 break
         else:
             values[field.name] = _stack_entries(stack, field, entries, like)
+    _report_foreign_state(stack, saved)
     return stack.state._replace(**values)
+
+
+def _report_foreign_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> None:
+    fields = stack.state._fields
+    keys = {key for param in stack.params.values() for key in saved.get(param, ())}
+    if foreign := sorted(_TORCH_KEYS.intersection(keys).difference(fields)):
+        warnings.warn(
+            f"got the state {foreign}, which has no effect; {stack.assignment.rule.name} uses {', '.join(fields)}",
+            stacklevel=1,
+        )
 
 
 def _import_whole(like: Any, value: Any, label: str) -> Any:

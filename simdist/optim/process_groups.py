@@ -58,13 +58,6 @@ class ProcessGroups:
         copy.by_axis, copy.ddp = dict(self.by_axis), deepcopy(self.ddp, memo)
         return copy
 
-    def __getstate__(self) -> dict[str, Any]:
-        if self.by_axis:
-            raise InputError(
-                f"cannot pickle an optimizer that communicates over {' and '.join(self.by_axis)}; save its state_dict()"
-            )
-        return vars(self)
-
     def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
         """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``.
 

@@ -1,4 +1,4 @@
-"""What scripts do to a torch optimizer after creating it takes effect, or raises an InputError."""
+"""What scripts do to a torch optimizer after creating it takes effect, warns that it has none, or raises."""
 
 import copy
 import io
@@ -205,18 +205,13 @@ def test_load_hooks_see_the_state():
         (set_keys(rank=10), "rank 10"),
         (set_keys(role="tail"), "'tail'"),
         (set_keys(lr=None), "lr: got None"),
-        (set_keys(weight_decay=-1), "weight_decay: got -1"),
-        (set_keys(betas=(0.5, 0.5)), "betas"),
-        (set_keys(momentum=0.5), "momentum: got 0.5"),
-        (set_keys(seed=1), "seed: got 1"),
-        (set_keys(auxiliary={"lr": 1}), "auxiliary"),
-        (set_keys(-1, amsgrad=True), "amsgrad"),
+        (set_keys(weight_decay="high"), "weight_decay: got 'high'"),
         (lambda m, o: o.param_groups[0]["params"].append(m.head.weight), "'head.weight'"),
         (lambda m, o: o.param_groups.append({"params": list(nn.Linear(3, 3).parameters())}), "add_param_group"),
         (lambda m, o: o.state[m.hidden.weight].pop("basis"), "'basis'"),
         (lambda m, o: o.state[m.hidden.weight].update(step=None), "'step'"),
         (lambda m, o: o.state[m.hidden.bias].update(mean=torch.zeros(1)), "'mean'"),
-        (lambda m, o: o.state[m.hidden.bias].update(exp_avg=torch.zeros(9)), "'exp_avg'"),
+        (lambda m, o: o.state.update({m.hidden.bias: {"step": 1, "exp_avg": torch.zeros(9)}}), "'mean'"),
         (lambda m, o: setattr(m.embed.weight, "data", m.embed.weight.data.repeat(2, 1)), "'embed.weight'"),
         (lambda m, o: m.load_state_dict(Net().state_dict(), assign=True), "'conv.weight'"),
     ],
@@ -228,6 +223,35 @@ def test_edit_that_cannot_apply_is_named_before_any_update(edit, named):
     with pytest.raises(InputError, match=named):
         train(model, optimizer, [0], [0])
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("edit", "named"),
+    [
+        (set_keys(betas=(0.5, 0.5)), "betas"),
+        (set_keys(momentum=0.5), "momentum: got 0.5"),
+        (set_keys(seed=1), "seed: got 1"),
+        (set_keys(auxiliary={"lr": 1}), "auxiliary"),
+        (set_keys(-1, amsgrad=True), "amsgrad"),
+        (lambda m, o: o.state[m.hidden.bias].update(exp_avg=torch.ones(9)), "'exp_avg'"),
+    ],
+)
+def test_edit_without_effect_warns_once(edit, named):
+    pair = make_pair()
+    edit(*pair)
+    with pytest.warns(UserWarning, match=named) as caught:
+        assert_train_alike(pair, make_pair())
+    assert len(caught) == 1
+
+
+def test_momentum_of_all_groups_is_the_first_beta_of_adamw_and_leaves_orth_dion_alone():
+    edited, expected = make_pair(), make_pair()
+    for group in edited[1].param_groups:
+        group["momentum"] = 0.5
+    for group in expected[1].param_groups:
+        if group["role"] not in ("matrix", "stacked"):
+            group["betas"] = (0.5, group["betas"][1])
+    assert_train_alike(edited, expected)
 
 
 def test_rejected_changes_lose_no_state():
@@ -255,11 +279,13 @@ def test_wrapped_torch_optimizer_maximizes():
     assert param.tolist() == [0.5, 0.5]
 
 
-def test_model_without_hidden_matrices_needs_explicit_roles():
+def test_model_without_hidden_matrices_warns_once_unless_roles_are_explicit():
     model = nn.Linear(4, 4)
     model(torch.ones(4)).sum().backward()
-    with pytest.raises(InputError, match="roles="):
-        OrthDion(model, lr=0.1, rank=1).step()
+    optimizer = OrthDion(model, lr=0.1, rank=1)
+    with pytest.warns(UserWarning, match="roles="):
+        optimizer.step()
+    optimizer.step()
     optimizer = OrthDion(model, lr=0.1, rank=1, roles={"*": "vector"})
     optimizer.step()
     assert optimizer.state[model.weight]["step"] == 1

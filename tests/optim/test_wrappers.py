@@ -41,6 +41,13 @@ def test_zero_redundancy_matches_one_process_across_a_resume(ranks):
     check_ranks(ranks, "zero", train(model, RuleOptimizer(model, Muon(lr=0.05)), range(2)))
 
 
+def test_pickle_with_replicas_warns_and_keeps_the_state(ranks):
+    for found in ranks:
+        [warning], params = found["pickle"]
+        assert "state_dict" in warning
+        torch.testing.assert_close(params, found["copy"], rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("use_orig_params", [False, True])
 def test_elementwise_rule_matches_torch_on_flat_shards(ranks, use_orig_params):
     for found in ranks:
@@ -53,7 +60,7 @@ def test_elementwise_rule_matches_torch_on_flat_shards(ranks, use_orig_params):
         *((("fsdp1", original, first), "fully_shard") for original in (False, True) for first in (False, True)),
         ("sharded later", "fully_shard"),
         ("mixed roles", "'role'"),
-        ("pickle", "state_dict"),
+        ("fsdp1 added later", "fully_shard"),
         ("removed from ddp", "'head.weight'"),
     ],
     ids=str,

@@ -3,6 +3,7 @@
 import copy
 import pickle
 import sys
+import warnings
 from functools import partial
 from pathlib import Path
 
@@ -81,6 +82,22 @@ def train_with_accelerate(rank):
     return train(model, optimizer, [rank])
 
 
+def resume_from_pickle(model, optimizer, rank):
+    """Return the warnings of pickling a scheduler, and the parameters after training on from its optimizer's state."""
+    with warnings.catch_warnings(record=True) as caught:
+        loaded = pickle.loads(pickle.dumps(torch.optim.lr_scheduler.StepLR(optimizer, 10)))
+    other, resumed = make_replica()
+    other.load_state_dict(model.state_dict())
+    resumed.load_state_dict(loaded.optimizer.state_dict())
+    return [str(one.message) for one in caught], train(other, resumed, [rank], range(1, STEPS))
+
+
+def add_flat_shards():
+    optimizer = OrthDion([torch.nn.Parameter(torch.zeros(2))], lr=1, rank=1)
+    optimizer.add_param_group({"params": wrap_fsdp1(Net(), False).parameters()})
+    optimizer.step()
+
+
 def main(folder):
     dist.init_process_group("gloo")
     rank, found = dist.get_rank(), {}
@@ -93,6 +110,7 @@ def main(folder):
             train_wrapped(wrap, lambda model: torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0)),
         )
     found["sharded later"] = catch_error(partial(train_wrapped, fully_shard, make_orth_dion, True))
+    found["fsdp1 added later"] = catch_error(add_flat_shards)
     found["mixed roles"] = catch_error(lambda: make_zero(Net().parameters(), OrthDion, lr=1, rank=1))
     found["zero"], found["overflow"] = train_with_zero(rank), train_with_overflow(rank)
 
@@ -103,7 +121,7 @@ def main(folder):
     model, optimizer = make_replica()
     train(model, optimizer, [rank], range(1))
     found["copy"] = train(*copy.deepcopy((model, optimizer)), [rank], range(1, STEPS))
-    found["pickle"] = catch_error(lambda: pickle.dumps(optimizer))
+    found["pickle"] = resume_from_pickle(model, optimizer, rank)
     optimizer.param_groups.pop()
     found["removed from ddp"] = catch_error(optimizer.step)
     found["accelerate"] = train_with_accelerate(rank)
