@@ -1,8 +1,9 @@
-"""Methods and attributes removed since release b096ffa, restored when a class is imported or subclassed."""
+"""Methods and attributes removed since an earlier release, restored when a class is imported or subclassed."""
 
 from __future__ import annotations
 
 from functools import wraps
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
@@ -100,6 +101,24 @@ class LegacyUnit:
     activations: Any = None
 
 
+class LegacyMixingProgram:
+    """Mixin that restores the methods of ``MixingProgram`` that ``find_peers`` replaced."""
+
+    def replica_index(self: Any, worker: Any) -> int:
+        """Return the index of the worker's replica."""
+        return int(self.job.mesh.place("replicas", worker.index))
+
+    def peer_index(self: Any, worker: Any, replica: int) -> int:
+        """Return the index of the worker in ``replica`` that holds the same shard as ``worker``."""
+        return int(self.job.mesh.group("replicas", worker.index)[replica])
+
+
+def _alias_members(cls: type, names: dict[str, str]) -> None:
+    """Let each old name in ``names`` read the attribute or method that replaced it."""
+    for old, new in names.items():
+        setattr(cls, old, property(attrgetter(new)))
+
+
 def _restore_members(cls: type, mixin: type) -> None:
     for name, member in vars(mixin).items():
         if not name.startswith("__"):
@@ -122,12 +141,37 @@ def _restore_layout(cls: Any, mixin: type) -> None:
     cls.shard = shard_to_stacks
 
 
+def _restore_local_parameters(cls: Any, base: str) -> None:
+    """Let a subclass of ``cls`` get the replicas' mean by calling ``parameters`` of the class named ``base``.
+
+    In release 57853e25, that call bypassed ``cls``. It would now return to ``cls`` through ``gather_model``.
+    """
+    local: Any = next(one for one in cls.__mro__ if one.__name__ == base)
+    inherited = local.parameters
+    cls.parameters = inherited
+
+    @wraps(inherited)
+    async def parameters(self: Any, worker: Any, state: Any) -> Any:
+        if type(self).gather_model is cls.gather_model:
+            return await local.gather_model(self, worker, state)
+        return await inherited(self, worker, state)
+
+    local.parameters = parameters
+
+
 def _restore_init(cls: Any, adapter: Any) -> None:
     """Route construction through ``adapter(init, self, *args, **kwargs)``."""
     init = cls.__init__
     cls.__init__ = wraps(init)(lambda *args, **kwargs: adapter(init, *args, **kwargs))
 
 
+_LOADER_METHODS = {
+    "after": "read_buffers",
+    "changed": "modified_params",
+    "gradients": "pop_gradients",
+    "put": "load",
+    "rewritten": "is_buffer_modified",
+}
 #: By module: a class, the function that restores part of its former interface, and that part.
 RESTORED_CLASSES: dict[str, list[tuple[str, Any, Any]]] = {
     "simdist.optimizers.param_groups": [("Assignment", _restore_init, signatures.init_assignment)],
@@ -136,11 +180,19 @@ RESTORED_CLASSES: dict[str, list[tuple[str, Any, Any]]] = {
     "simdist.parallelism.job": [("Job", _restore_init, signatures.init_job)],
     "simdist.parallelism.layout": [("Layout", _restore_layout, LegacyLayout)],
     "simdist.parallelism.unit_layout": [("UnitLayout", _restore_init, signatures.init_unit_layout)],
+    "simdist.schedules.decentralized.gossip": [("MixingProgram", _restore_members, LegacyMixingProgram)],
+    "simdist.schedules.local.outer_loop": [("OuterLoopProgram", _restore_local_parameters, "LocalProgram")],
     "simdist.timing.graph.tasks": [("GraphBuilder", _restore_members, LegacyGraphBuilder)],
     "simdist.timing.overlap.passes": [
         ("RecordedPass", _restore_init, signatures.init_pass),
         ("PassOverlap", _restore_members, LegacyPassOverlap),
     ],
+    "simdist.workloads.module_adapter.hidden_state": [
+        ("StateSnapshot", _alias_members, {"bring_others": "move_external_modules"}),
+    ],
+    "simdist.workloads.module_adapter.layout": [("ParamLayout", _alias_members, {"own": "module_params"})],
+    "simdist.workloads.module_adapter.param_swap": [("ModuleStateLoader", _alias_members, _LOADER_METHODS)],
+    "simdist.workloads.module_adapter.probe": [("ProbeResult", _alias_members, {"sometimes": "sometimes_unreached"})],
     "simdist.workloads.workload": [
         ("Unit", _restore_init, signatures.init_unit),
         ("Unit", _restore_members, LegacyUnit),

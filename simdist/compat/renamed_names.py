@@ -13,7 +13,10 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Scene": "AttackContext",
     },
     "simdist.aggregation.blocks": {"Blocks": "BlockPartition"},
-    "simdist.aggregation.compression": {"PLAIN_SIGNS": "PLAIN_SIGN_SGD"},
+    "simdist.aggregation.compression": {
+        "Link": "simdist.aggregation.context:ReductionContext",
+        "PLAIN_SIGNS": "PLAIN_SIGN_SGD",
+    },
     "simdist.aggregation.context": {"Link": "ReductionContext"},
     "simdist.aggregation.coordinatewise": {
         "Coordinatewise": "CoordinatewiseAggregator",
@@ -515,10 +518,12 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "statistic": "to_statistic_dtype",
     },
     "simdist.optimizers.matrix_gather": {
+        "check_form": "simdist.compat.example_helpers:check_form",
         "collect": "assemble_matrices",
         "dealt": "select_owned",
         "hand_back": "scatter_results",
         "owners": "get_owner_axis",
+        "stack_multiple": "simdist.compat.example_helpers:stack_multiple",
     },
     "simdist.optimizers.padding": {"real_rows": "non_padding_mask"},
     "simdist.optimizers.param_groups": {
@@ -569,6 +574,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.parallelism.grad_readiness": {"gradients_of": "gradients_in_ready_order"},
     "simdist.parallelism.grad_reduction": {"Crossing": "PendingReduction", "Memories": "CompressionStates"},
     "simdist.parallelism.job": {"Judged": "EvaluationTarget"},
+    "simdist.parallelism.local_step": {"reject_gradient_rule": "simdist.compat.example_helpers:reject_gradient_rule"},
     "simdist.parallelism.memory_model": {
         "Moment": "MemorySnapshot",
         "Residence": "MemoryTracker",
@@ -582,6 +588,9 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "passes_of": "build_pass_order",
     },
     "simdist.parallelism.replica": {"BATCHES_UNDER_WAY": "MAX_CONCURRENT_BATCHES", "TRAINS": "TRAINING_FEATURES"},
+    "simdist.parallelism.replica_statistics": {
+        "average_pushed_buffers": "simdist.compat.example_helpers:average_pushed_buffers"
+    },
     "simdist.program.forward_segment": {"Stretch": "ForwardSegment"},
     "simdist.program.mesh": {"Take": "ChunkFn"},
     "simdist.program.objective": {
@@ -1100,11 +1109,16 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "Serving": "ServerState",
         "Training": "TrainerState",
     },
+    "simdist.schedules.local.compressed_diloco": {
+        "OuterCompression": "simdist.aggregation.aggregation:CompressionSetting"
+    },
     "simdist.schedules.local.diloco": {
         "DiLoCoState": "simdist.parallelism.outer_optimizer:OuterLoopState",
         "OUTER": "OUTER_DEFAULTS",
     },
     "simdist.schedules.decentralized.gossip": {"neighbours_of": "graph_neighbors", "weights_of": "mixing_weights"},
+    "simdist.schedules.local.elastic_state": {"tracks_group_mean": "simdist.compat.example_helpers:tracks_group_mean"},
+    "simdist.schedules.pipeline.asynchronous": {"AsyncTrainer": "simdist.compat.example_helpers:AsyncTrainer"},
     "simdist.settings": {
         "LARGEST": "MAX_UINT64",
         "NaturalFloat": "NonNegativeFloat",
@@ -1267,7 +1281,11 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "path_of": "import_path_of",
         "resolve": "resolve_callable",
     },
-    "simdist.workloads.data.corpus": {"check_spec": "check_corpus_spec", "tokenised": "tokenize_corpus"},
+    "simdist.workloads.data.corpus": {
+        "Parts": "simdist.workloads.data.corpus_files:SplitMode",
+        "check_spec": "check_corpus_spec",
+        "tokenised": "tokenize_corpus",
+    },
     "simdist.workloads.data.corpus_files": {
         "FIELD": "simdist.workloads.data.corpus_formats:DEFAULT_TEXT_FIELD",
         "Files": "CorpusData",
@@ -1390,7 +1408,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "changed_parameter": "changed_parameter_message",
         "own_generator": "user_generator_message",
         "trained_in": "training_modes",
-        "tried": "probe_module",
+        "tried": "simdist.compat.example_helpers:probe_legacy_task",
     },
     "simdist.workloads.module_adapter.protocols": {"Batches": "BatchSource"},
     "simdist.workloads.module_adapter.throughput_unit": {"counted": "infer_throughput_unit"},
