@@ -18,6 +18,7 @@ from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
 from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ def plan(
 ) -> Run | Study: ...
 
 
+@preserve_user_state()
 def plan(
     model: str | Scenario | Sweep,
     settings: Mapping[str, Any] | None = None,
@@ -119,6 +121,7 @@ def plan(
     return replace(estimate, notes=tuple(notes))
 
 
+@preserve_user_state()
 def rank_methods(
     model: str | Scenario,
     settings: Mapping[str, Any] | None = None,

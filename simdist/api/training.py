@@ -22,6 +22,7 @@ from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_rerun
 from simdist.runs.sweep.progress import SweepProgress
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
@@ -234,10 +235,11 @@ def normalize_grid(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
 
 @contextmanager
 def api_call_context(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
-    """Wrap an API call: restrict imports of untrusted code as the CLI does, and forget any earlier Ctrl-C."""
+    """Wrap an API call: restrict untrusted imports as the CLI does, forget any earlier Ctrl-C, and restore state."""
     reject_during_import(f"simdist.{what}()")
     reset_interrupt_state()
-    with block_bundled_imports(source, asked, trust) if isinstance(source, str | Path) else nullcontext():
+    imports = block_bundled_imports(source, asked, trust) if isinstance(source, str | Path) else nullcontext()
+    with imports, preserve_user_state():
         # A resumed run reports a changed numerics revision itself.
         if isinstance(source, str | Path) and what != "resume":
             warn_of_rerun(source)

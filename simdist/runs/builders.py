@@ -31,6 +31,7 @@ from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.privacy import add_privacy, review_privacy
 from simdist.runs.timing_builders import build_compute, build_step_simulator
+from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
@@ -100,7 +101,7 @@ def select_device(scenario: Scenario) -> torch.device:
 def _load_on_device(scenario: Scenario, device: torch.device) -> Task:
     with require_determinism(scenario.engine.deterministic):
         initialize_device(device)
-        task = scenario.workload.build(scenario.seed, scenario.torch_dtype, device)
+        task = build_workload(scenario, device)
     partition_task(scenario, task)
     _set_output_dtype(scenario, task)
     return task
@@ -238,10 +239,10 @@ def build_engine(
         return RayEngine(
             functools.partial(_program_in_actor, inputs),
             mesh,
-            functools.partial(_wiring_in_actor, inputs),
+            functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
             scenario.seed,
             assign_actor_blocks(scenario, ray_address),
-            make_hold=functools.partial(_hold_in_actor, inputs) if is_paced(scenario) else None,
+            make_hold=functools.partial(_hold_in_actor, replace(inputs, tensors=None)) if is_paced(scenario) else None,
             device=engine.device,
             threads=resolve_num_threads(scenario),
             stacking=StackingMode(stacked, engine.chunk),
@@ -271,7 +272,7 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
         return RayEventEngine(
             functools.partial(_script_in_actor, inputs),
             mesh,
-            functools.partial(_wiring_in_actor, inputs),
+            functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
             scenario.seed,
             assign_actor_blocks(scenario, ray_address),
             device=engine.device,
@@ -327,6 +328,7 @@ def _build_pacer(scenario: Scenario) -> PacingCallback:
 def _job_in_actor(inputs: DriverInputs) -> tuple[Scenario, Job]:
     scenario = inputs.load_scenario()
     require_determinism(scenario.engine.deterministic)  # for the life of the actor
+    inputs.install_tensors(scenario)
     task = build_task(scenario, hosts_workers=True)
     inputs.check(scenario, task)
     return scenario, build_job(scenario, task)

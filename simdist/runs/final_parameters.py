@@ -23,6 +23,7 @@ from simdist.runs.builders import build_engine, build_event_engine, build_job, b
 from simdist.runs.checkpointing import get_saved_parts
 from simdist.runs.event.record import run_to_boundary
 from simdist.runs.final_model import load_saved_model, to_state_dict
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.overrides import override
 from simdist.scenario.stored_models import restore_model
 from simdist.workloads.lora import load_adapter
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
 
 
+@preserve_user_state()
 def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Callable[[], Scenario]) -> dict[str, Any]:
     """Return the state dict of the final model of the run in ``folder``.
 
@@ -51,6 +53,7 @@ def load_state_dict(folder: Path, settings: Mapping[str, Any], get_scenario: Cal
         return state
 
     @cache
+    @preserve_user_state()
     def split_weights() -> dict[str, Tensor]:
         task = build_task(override(get_scenario(), {"engine.name": "inline", "engine.device": "cpu"}))
         return task.split_weights(state) if isinstance(task, ModuleTask) else {}
@@ -76,6 +79,7 @@ def _load_adapted_model(folder: Path, get_scenario: Callable[[], Scenario]) -> d
     return dict(task.module.state_dict())
 
 
+@preserve_user_state()
 def load_final_parameters(folder: Path, scenario: Scenario) -> dict[str, Tensor]:
     """Return the state dict of a run's final model, loaded from the checkpoint of its last step.
 

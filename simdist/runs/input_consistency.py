@@ -11,6 +11,7 @@ import os
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -24,6 +25,9 @@ from simdist.runs.code_hash import hash_user_code
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_config, get_attached_config
+from simdist.workloads.user_module import ModuleWorkload
+from simdist.workloads.user_objects.loan import return_objects
+from simdist.workloads.user_objects.shared_tensors import SharedTensors
 from simdist.workloads.workload import Task
 
 
@@ -37,6 +41,7 @@ class DriverInputs:
         imported: hashes of the other user modules that the driver imported, by path.
         files: hashes of the timing inputs (graphs, traces and profiles) and of the schedule's, by path.
         model: the configuration of the model, if it comes from a stored run.
+        tensors: the weights of the modules that a ``module`` workload builds outside its model function.
     """
 
     config: PortableConfig
@@ -45,20 +50,32 @@ class DriverInputs:
     imported: Mapping[str, str]
     files: Mapping[str, str]
     model: Mapping[str, Any] | None = None
+    tensors: SharedTensors | None = None
 
     @classmethod
     def from_scenario(cls, scenario: Scenario, data: str | None) -> DriverInputs:
         """Serialize ``scenario`` and hash its inputs. Call this in the driver."""
+        return_objects()  # a notebook's functions are pickled with the modules that they refer to
         plain = scenario.to_dict()
         config = PortableConfig.pack(plain)
         imported = {path: _hash_imported(path) for path in _user_module_files() - config.files}
         named = map(Path, PortableConfig.pack({key: plain[key] for key in (*TIMING_SECTIONS, "schedule")}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
-        return cls(config, data, _hash_code(scenario), imported, files, get_attached_config(scenario))
+        tensors = None
+        if isinstance(scenario.workload, ModuleWorkload):
+            # The functions may be importable only on the nodes. If not, the error is reported there.
+            with suppress(InputError):
+                tensors = SharedTensors(scenario.workload._list_functions(), scenario.seed)
+        return cls(config, data, _hash_code(scenario), imported, files, get_attached_config(scenario), tensors)
 
     def load_scenario(self) -> Scenario:
         """Return the scenario with paths resolved for this node. Raise InputError if a file is missing here."""
         return attach_config(Scenario.from_dict(self.config.unpack()), self.model)
+
+    def install_tensors(self, scenario: Scenario) -> None:
+        """Give the user's modules in this process the driver's weights. Raise InputError if that is not possible."""
+        if self.tensors is not None and isinstance(scenario.workload, ModuleWorkload):
+            self.tensors.install(scenario.workload._list_functions())
 
     def check(self, scenario: Scenario, task: Task | None) -> None:
         """Raise InputError if this node's data or code differs from the driver's."""

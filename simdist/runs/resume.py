@@ -24,6 +24,7 @@ from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import describe_model, restore_model
 
@@ -90,6 +91,7 @@ def resume(
         )
 
 
+@preserve_user_state()
 def resume_locked(
     folder: Path,
     scenario: Scenario,

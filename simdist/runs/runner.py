@@ -26,6 +26,7 @@ from simdist.runs.folder import create_run_folder
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
 from simdist.runs.session import PublishFn, Session
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.stored_models import describe_model
 from simdist.tracking import chosen
 from simdist.tracking.async_logger import AsyncLogger
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from simdist.timing.step_time import StepSimulator
 
 
+@preserve_user_state()
 def run(
     scenario: Scenario,
     out: Path | None = None,

@@ -17,7 +17,7 @@ from simdist.settings import Settings
 def find_custom_methods(scenario: Scenario) -> list[type[Settings]]:
     """Return the classes through which workers run user code, including nested ones such as an outer optimizer."""
     sections = (scenario.optimizer, scenario.schedule, scenario.compression, scenario.attack, scenario.wire)
-    classes = dict.fromkeys(type(part) for part in _iter_settings(sections))
+    classes = dict.fromkeys(type(part) for part in iter_settings(sections))
     return [cls for cls in classes if _has_user_code(cls) and not issubclass(cls, VariableLengthCodec)]
 
 
@@ -36,16 +36,17 @@ def explain_unstacked(scenario: Scenario) -> str:
     )
 
 
-def _iter_settings(value: Any) -> Iterator[Settings]:
+def iter_settings(value: Any) -> Iterator[Settings]:
+    """Yield all settings objects in ``value``, including its codecs and the optimizers that others wrap."""
     if isinstance(value, Settings):
         yield value
         yield from (get_cached_codec(text) for _, text in iter_codec_settings(value, ""))
-        yield from _iter_settings([getattr(value, name) for name in type(value).model_fields])
+        yield from iter_settings([getattr(value, name) for name in type(value).model_fields])
         if isinstance(value, Rule) and type(inner := value.unwrap()) is not type(value):
-            yield from _iter_settings(inner)
+            yield from iter_settings(inner)
     elif isinstance(value, list | tuple | dict):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _iter_settings(item)
+            yield from iter_settings(item)
 
 
 def _has_user_code(cls: type[Settings]) -> bool:

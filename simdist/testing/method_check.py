@@ -16,6 +16,7 @@ from simdist.codecs import Codec
 from simdist.errors import InputError, RunError
 from simdist.optimizers import Rule
 from simdist.registry import reject_during_import
+from simdist.runs.user_state import back_up_components, preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Schedule
@@ -73,6 +74,7 @@ class CheckReport:
         return "\n".join([f"{self.method} passed: {', '.join(self.passed)}", *skipped])
 
 
+@preserve_user_state()
 def check_method(
     method: Rule | Codec | Aggregation | Schedule | Scenario,
     settings: Mapping[str, Any] | None = None,
@@ -108,6 +110,7 @@ def check_method(
         raise InputError(f"skip: got {skip if isinstance(skip, str) else unknown!r}; expected a list of {[*CHECKS]}")
     if meshes is not None and not (meshes and all(isinstance(mesh, Sequence) and len(mesh) == 2 for mesh in meshes)):
         raise InputError(f"meshes: got {meshes!r}; expected pairs of (replicas, shards), such as [(4, 1), (2, 2)]")
+    back_up_components(method)
     given = dict(settings or {})
     whole = isinstance(method, Scenario)
     base = method if isinstance(method, Scenario) else Scenario.from_dict(_BASE)

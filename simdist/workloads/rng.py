@@ -11,9 +11,10 @@ from __future__ import annotations
 import hashlib
 import random
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -73,6 +74,19 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
         random.setstate(python)
 
 
+@contextmanager
+def preserve_global_rngs() -> Iterator[None]:
+    """Restore the states of the global RNGs on exit, without seeding them."""
+    python = random.getstate()
+    numpy = _random.get_state(legacy=False)
+    try:
+        with torch.random.fork_rng(range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)):
+            yield
+    finally:
+        _random.set_state(numpy)
+        random.setstate(python)
+
+
 def _states() -> list[object]:
     """Return a snapshot of the global RNG states that supports ``==``."""
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
@@ -112,6 +126,16 @@ def generator_checksum(x: Any) -> int:
         return zlib.crc32(repr(x.get_state(legacy=False)).encode())
     bits = x.bit_generator if isinstance(x, np.random.Generator) else x
     return zlib.crc32(_serialize_state(bits.state).encode())
+
+
+def capture_generator(x: Any) -> Callable[[], object] | None:
+    """Return a function that gives a random generator its current state again, or None if it has no state."""
+    if isinstance(x, torch.Generator | np.random.RandomState):
+        return partial(x.set_state, x.get_state())
+    if isinstance(x, random.Random):
+        return None if isinstance(x, random.SystemRandom) else partial(x.setstate, x.getstate())
+    bits = x.bit_generator if isinstance(x, np.random.Generator) else x
+    return partial(setattr, bits, "state", bits.state)
 
 
 def _serialize_state(state: Any) -> str:

@@ -14,7 +14,6 @@ from torch.utils.data import default_collate
 from simdist.settings import Coerced, PositiveFloat, PositiveInt, resolve_absolute_path
 from simdist.workloads.callables import (
     CallablePath,
-    call_user_function,
     import_and_seed,
     import_path_of,
     resolve_callable,
@@ -31,6 +30,7 @@ from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask as ModuleTask
 from simdist.workloads.partition import PartitionSetting
+from simdist.workloads.user_objects.loan import Loan, open_loan
 from simdist.workloads.workload import Workload, workloads
 
 #: Default fraction of the dataset that is held out for validation.
@@ -65,7 +65,7 @@ class ModuleWorkload(Workload):
     Attributes:
         model: Function that returns the module, with each layer in the mode (``train()`` or ``eval()``) to use for
             training. It is called with the global RNGs seeded from the run's seed. A float32 module is cast to the
-            run's dtype.
+            run's dtype. The function may return a module that was built once, which runs leave unchanged.
         loss: Function of (output, target) that returns the batch loss. If null, the module receives the whole batch and
             must return the loss: as a scalar, as the only scalar in a tuple, or as ``.loss``.
         dataset: Function that returns a map-style or iterable dataset of (input, ..., target) tuples or dicts, or
@@ -156,17 +156,25 @@ class ModuleWorkload(Workload):
             f"{_FOLDER_PREFIX}{held_out}" if uses_folder else None
         )
 
-    def _load_dataset(self, source: str, key: str, classes: list[str] | None = None) -> Any:
+    def _load_dataset(self, loan: Loan, source: str, key: str, classes: list[str] | None = None) -> Any:
         if _is_folder(source):
             return ImageFolder(Path(source.removeprefix(_FOLDER_PREFIX)), self.image_size, classes)
         # The data must not depend on the run's seed, or validation losses would not be comparable across seeds.
         with import_and_seed(source, key, "dataset"):
-            dataset = call_user_function(source, key)
+            dataset = loan.call(source, key)
             return dataset if key == "dataset" else limit_iterable(dataset, self.validation_batches * VALIDATION_BATCH)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
+        with open_loan() as loan:
+            return self._build_task(loan, seed, dtype, device)
+
+    def _list_functions(self) -> dict[str, str]:
+        """Return the import paths of the functions that determine the loss of a batch, by their settings."""
+        return {"model": self.model} if self.loss is None else {"model": self.model, "loss": self.loss}
+
+    def _build_task(self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         with import_and_seed(self.model, "model", f"{seed}/model"):
-            module = call_user_function(self.model, "model")
+            module = loan.build_module(self.model)
         check_module(module, self.model, dtype)
         data = partial(
             DatasetBatches,
@@ -179,13 +187,15 @@ class ModuleWorkload(Workload):
             token_collate=TokenCollator(module),
         )
         source, held_out = self._locate_splits()
-        dataset = self._load_dataset(source, "dataset")
+        dataset = self._load_dataset(loan, source, "dataset")
         fraction = self.validation_fraction if held_out is None else 0.0
         training = data(dataset, source, take=self.examples, validation_fraction=fraction)
         validation_data = None
         if held_out is not None:
-            dataset = self._load_dataset(held_out, "validation", getattr(dataset, "classes", None))
+            dataset = self._load_dataset(loan, held_out, "validation", getattr(dataset, "classes", None))
             validation_data = data(dataset, held_out, take=None, validation_fraction=1.0)
+        called = {"loss": self.loss, "metrics": self.metrics}
+        loan.borrow(module, *(resolve_callable(path, what) for what, path in called.items() if path is not None))
         select = drop_metadata(module, self.partition, self.target)
         module = move_and_cast(module if self.lora is None else self.lora.wrap(module, seed), dtype, device)
-        return ModuleTask(self, module, training, validation_data, seed, to_arguments=select)
+        return ModuleTask(self, module, training, validation_data, seed, to_arguments=select, loan=loan)

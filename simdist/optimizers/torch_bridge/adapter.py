@@ -51,7 +51,7 @@ from simdist.optimizers.torch_bridge.elementwise import (
     is_elementwise,
     short_import_path,
 )
-from simdist.optimizers.torch_bridge.functional_step import has_modes, isolate_rng
+from simdist.optimizers.torch_bridge.functional_step import copy_options, has_modes, isolate_rng
 from simdist.optimizers.torch_bridge.moments import average_torch_moments, bound_torch_moments, transform_torch_moments
 from simdist.optimizers.torch_bridge.probe import measure_sharding_error, probe_optimizer
 from simdist.optimizers.torch_bridge.resharding import reshard_torch_state
@@ -199,7 +199,7 @@ class TorchOptimizer(Rule):
                 "expected 0"
             )
         defaults = {key: argument.default for key, argument in self.signature.arguments.items()}
-        return {**{k: v for k, v in values.items() if v != _freeze(defaults[k])}, **self.kwargs}
+        return copy_options({**{k: v for k, v in values.items() if v != _freeze(defaults[k])}, **self.kwargs})
 
     def make(self, p: Parameter, decay: float) -> Optimizer:
         """Construct the torch optimizer for the single parameter ``p``, with weight decay ``decay``.
@@ -208,7 +208,7 @@ class TorchOptimizer(Rule):
             InputError: if the constructor raises.
         """
         if self.base is None:
-            params: Any = [{"params": [p], **self.group}]
+            params: Any = [{"params": [p], **copy_options(self.group)}]
             arguments = self.arguments(decay)
         else:
             # The decay goes to whichever of the wrapper and the inner optimizer has a weight decay configured.

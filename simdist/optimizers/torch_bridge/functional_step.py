@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
 
 from simdist.linalg.costs import Cost
 from simdist.optimizers.torch_bridge.flop_counter import OptimizerFlopCounter
@@ -71,6 +72,12 @@ def run_functional_step(
         with OptimizerFlopCounter(x.shape if by_number else None) as count:
             optimizer.step()
         return FunctionalStepResult(p.detach(), take_snapshot(optimizer, p), tuple(count.costs))
+
+
+def copy_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Copy the containers and tensors in ``options``, which an optimizer keeps in its groups and may change."""
+    copied: dict[str, Any] = tree_map_only(Tensor, Tensor.clone, options)
+    return copied
 
 
 def has_modes(torch_class: type[Optimizer]) -> bool:

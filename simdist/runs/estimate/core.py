@@ -41,6 +41,7 @@ from simdist.runs.estimate.tensor_parallel import (
     list_tensor_parallel_notes,
 )
 from simdist.runs.timing_builders import build_compute, build_step_simulator
+from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
@@ -381,4 +382,4 @@ def build_meta_task(scenario: Scenario) -> Task:
     with translate_meta_errors(scenario):
         if scenario.mesh.tensor > 1:
             return build_tensor_parallel_task(scenario)
-        return scenario.workload.build(scenario.seed, scenario.torch_dtype, META)
+        return build_workload(scenario, META)

@@ -12,6 +12,7 @@ from simdist.results.compare.one_site import OneSiteTimes
 from simdist.runs.estimate.core import build_meta_task
 from simdist.runs.estimate.one_site import build_one_site_overrides
 from simdist.runs.estimate.whole_run import plan_whole_run
+from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.units import format_size
@@ -30,6 +31,7 @@ def is_exact(scenario: Scenario) -> bool:
 
 
 @disable_full_gc()
+@preserve_user_state()
 def plan_one_site(scenario: Scenario) -> OneSiteTimes:
     """Plan all steps of a scenario on one of its sites, at the same global batch.
 

@@ -172,6 +172,7 @@ def _run_in_task(
     sys.argv = list(command)  # so that environment.json records the user's command
     try:
         scenario = inputs.load_scenario()
+        inputs.install_tensors(scenario)
         inputs.check(scenario, None if inputs.data is None else build_task(scenario))
         address = attach if scenario.engine.name == "ray" else None
         run_or_resume_point(

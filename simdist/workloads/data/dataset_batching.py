@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_flatten, tree_map
 from torch.utils.data import TensorDataset, default_collate
 
 from simdist.errors import InputError, RunError, SimdistError
-from simdist.workloads.data.dataset_items import as_sequence, to_plain_containers
+from simdist.workloads.data.dataset_items import as_sequence, copy_example, to_plain_containers
 from simdist.workloads.data.padding import is_tokenized
 from simdist.workloads.data.split import hash_tensors, split_indices
 from simdist.workloads.rng import sample_indices, seed_global_rngs
@@ -70,6 +70,7 @@ class DatasetBatches:
         token_collate: Collate | None = None,
     ) -> None:
         self._path, self._seed, self._batch, self._collate = path, seed, batch, collate
+        self._has_user_collate = collate is not default_collate
         self._dtype, self._device = dtype, device
         self._cast: set[torch.dtype] = set()
         #: Exception type for dataset failures: InputError during setup, RunError afterwards.
@@ -205,7 +206,8 @@ class DatasetBatches:
 
     def _collate_items(self, items: list[Any]) -> Any:
         try:
-            batch = self._collate(items)
+            # Examples are often views of the dataset, and a custom function may change them in place.
+            batch = self._collate([copy_example(item) for item in items] if self._has_user_collate else items)
         except Exception as error:  # from user code, or from torch for ragged examples
             raise self._error(
                 f"dataset {self._path!r} returned examples that do not collate: {type(error).__name__}: {error}; "

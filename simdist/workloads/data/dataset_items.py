@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import itertools
-from collections import OrderedDict
+from collections import OrderedDict, UserDict, deque
 from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from simdist.errors import InputError
@@ -43,7 +45,7 @@ def as_sequence(dataset: Any, path: str, take: int | None) -> Sequence[Any]:
         with seed_global_rngs("dataset"):
             # Copy each example, because some datasets reuse one buffer.
             items = [
-                _copy_example(item)
+                copy_example(item)
                 for item in itertools.islice(dataset, take if take is not None else MAX_ITERABLE_EXAMPLES + 1)
             ]
         if take is None and len(items) > MAX_ITERABLE_EXAMPLES:
@@ -111,10 +113,27 @@ def _has_rows(value: Any) -> bool:
     return isinstance(value, (Tensor, np.ndarray)) and value.ndim > 0
 
 
-def _copy_example(item: Any) -> Any:
-    def copied(leaf: Any) -> Any:
-        if isinstance(leaf, Tensor):
-            return leaf.clone()
-        return leaf.copy() if isinstance(leaf, np.ndarray) else leaf
-
-    return tree_map(copied, item)
+def copy_example(item: Any) -> Any:
+    """Return a copy of an example's tensors and arrays, and of the containers and records that hold them."""
+    if isinstance(item, int | float | str):
+        return item
+    if isinstance(item, Tensor):
+        return item.clone()
+    if isinstance(item, np.ndarray):
+        return item.copy(order="K")
+    if type(item) in (list, tuple, deque):
+        return type(item)(map(copy_example, item))
+    if isinstance(item, tuple) and hasattr(item, "_make"):
+        return item._make(map(copy_example, item))
+    if isinstance(item, dict | UserDict):
+        copied = copy.copy(item)
+        for key, value in item.items():
+            copied[key] = copy_example(value)
+        return copied
+    if isinstance(item, SimpleNamespace) or dataclasses.is_dataclass(type(item)):
+        record = copy.copy(item)
+        names = vars(item) if isinstance(item, SimpleNamespace) else [x.name for x in dataclasses.fields(item)]
+        for name in names:
+            object.__setattr__(record, name, copy_example(getattr(item, name)))  # the record may be frozen
+        return record
+    return item

@@ -101,15 +101,15 @@ class StateSnapshot:
         elif isinstance(x, property):
             yield where, x.fget
         elif isinstance(x, types.FunctionType):
-            yield from _function_state(where, x)
+            yield from iter_function_state(where, x)
         elif isinstance(x, type):
-            if not _is_opaque(x):
+            if not is_opaque(x):
                 kept = {k: v for k, v in vars(x).items() if not k.startswith("__") or callable(v)}
                 yield from _with_paths(x.__qualname__, kept)
                 yield from ((where, base) for base in x.__bases__)
         elif isinstance(x, Iterator):
             self.values[where].append(_iterator_position(x))
-        elif not _is_opaque(type(x)):
+        elif not is_opaque(type(x)):
             yield from _with_paths(where, getattr(x, "__dict__", {}))
             yield from _with_paths(where, {k: getattr(x, k) for k in _slots(type(x)) if hasattr(x, k)})
             yield where, type(x)
@@ -136,9 +136,9 @@ def _with_paths(where: str, attributes: Mapping[str, Any]) -> Iterator[tuple[str
             yield f"{where}.{key}".lstrip("."), value
 
 
-def _function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, Any]]:
+def iter_function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, Any]]:
     """Yield a function's attributes, defaults, closure values and referenced globals, except for library functions."""
-    if _is_opaque(x):
+    if is_opaque(x):
         return
     yield from _with_paths(where, x.__dict__)
     yield from ((where, value) for value in (x.__defaults__, x.__kwdefaults__) if value)
@@ -148,16 +148,17 @@ def _function_state(where: str, x: types.FunctionType) -> Iterator[tuple[str, An
         except ValueError:  # empty cell
             continue
     names = set(iter_code_names(x.__code__))
-    for name in names & x.__globals__.keys():
+    for name in sorted(names & x.__globals__.keys()):
         value = x.__globals__[name]
         if isinstance(value, types.ModuleType):
             if value.__name__.partition(".")[0] not in _OPAQUE:
-                yield from ((f"{name}.{key}", vars(value)[key]) for key in names & vars(value).keys())
+                yield from ((f"{name}.{key}", vars(value)[key]) for key in sorted(names & vars(value).keys()))
         else:
             yield name, value
 
 
-def _is_opaque(x: Callable[..., Any] | type) -> bool:
+def is_opaque(x: Callable[..., Any] | type) -> bool:
+    """Return whether a function or class belongs to a library whose code is not searched."""
     return str(getattr(x, "__module__", None) or "builtins").partition(".")[0] in _OPAQUE
 
 

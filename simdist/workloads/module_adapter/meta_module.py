@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -28,6 +28,8 @@ from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_p
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.stages import Stage, StagePass
+from simdist.workloads.user_objects.loan import Loan, open_loan
+from simdist.workloads.user_objects.meta_leftovers import discard_meta_leftovers
 from simdist.workloads.workload import Footprint, Task, Workload
 
 _TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"
@@ -58,13 +60,19 @@ class ModuleShapes(Workload):
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleShapesTask:
         if device.type != "meta":
             raise InputError(f"got model {self.model!r} without data, which can be planned but not run; {_TRAIN_HINT}")
-        with device:
-            module = call_user_function(self.model, "model")
+        with ExitStack() as cleanup:
+            with device:  # a file may build its module when it is imported
+                cleanup.enter_context(discard_meta_leftovers(self.model))
+            loan = cleanup.enter_context(open_loan())
+            with device:
+                module = loan.build_module(self.model)
             check_module(module, self.model, dtype)
-            example = self._example(module)
-        inputs = tuple(_on_meta(x, dtype) for x in (example if isinstance(example, tuple | list) else (example,)))
-        with grouped_mm_in_any_dtype(device):
-            return ModuleShapesTask(self, move_and_cast(module, dtype, device), inputs)
+            loan.borrow(module)
+            with device:
+                example = self._example(module)
+            inputs = tuple(_on_meta(x, dtype) for x in (example if isinstance(example, tuple | list) else (example,)))
+            with grouped_mm_in_any_dtype(device):
+                return ModuleShapesTask(self, move_and_cast(module, dtype, device), inputs, loan)
 
     def _example(self, module: nn.Module) -> Any:
         if self.inputs is not None:
@@ -85,7 +93,10 @@ class ModuleShapes(Workload):
 class ModuleShapesTask(Task):
     """A module's FSDP units and parameter shapes without data or a loss, which suffice to estimate its costs."""
 
-    def __init__(self, settings: ModuleShapes, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+    def __init__(
+        self, settings: ModuleShapes, module: nn.Module, inputs: tuple[Any, ...], loan: Loan | None = None
+    ) -> None:
+        self._loan = loan or Loan()
         self.data_hash = "none (plan)"
         sizes = [x.shape[0] for x in inputs if isinstance(x, Tensor) and x.ndim]
         self.samples_per_step = sizes[0] if sizes else 1
@@ -133,6 +144,7 @@ class ModuleShapesTask(Task):
         def refuse_to_run(*_: object) -> StagePass:
             raise InputError(f"a module given only by its factory has no loss; {_TRAIN_HINT}")
 
+        self._loan.activate()
         with grouped_mm_in_any_dtype(torch.device("meta")):
             _, contents = probe_stages(self, self._module, self._layout, starts, [lambda: nullcontext(self._run)])
         return [ModuleStage(own, refuse_to_run) for own in contents]
@@ -143,6 +155,7 @@ class ModuleShapesTask(Task):
             outputs = [x for x in leaves if isinstance(x, Tensor) and x.requires_grad]
             return torch.stack([dummy_loss(x) if _is_loss(x) else self._assumed_loss(x) for x in outputs]).sum()
 
+        self._loan.activate()
         return module_footprints(self._module, self.stretches or (), self._inputs, run, dtype, checkpointing)
 
     def _assumed_loss(self, scores: Tensor) -> Tensor:

@@ -47,6 +47,7 @@ from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
+from simdist.workloads.user_objects.loan import Loan
 from simdist.workloads.workload import Footprint, Scores, Task
 
 
@@ -62,6 +63,7 @@ class ModuleTask(Task):
         save_tokenizer: Writes the model's tokenizer to a folder, or None if there is no tokenizer.
         shapes: A copy of the module on which to count FLOPs, or None to count them on the module.
         find_target: Returns the target of a batch for metrics, or None to use that of the loss.
+        loan: The user's objects among the module and the loss, or None if the task is their only holder.
     """
 
     skips = True
@@ -78,7 +80,9 @@ class ModuleTask(Task):
         save_tokenizer: Callable[[Path], None] | None = None,
         shapes: ShapeCopy | None = None,
         find_target: Callable[[Any], Any] | None = None,
+        loan: Loan | None = None,
     ) -> None:
+        self._loan = loan or Loan()
         self._save_tokenizer = save_tokenizer
         self._dtype = next(module.parameters()).dtype
         self.samples_per_step = settings.batch
@@ -86,7 +90,7 @@ class ModuleTask(Task):
         self.validation: Sequence[Any] = list(enumerate((validation_data or data).validation))
         self.audited = settings.joins
         self.joins = settings.joins
-        self._data, self._validation_data, self._module, self._seed = data, validation_data, module, seed
+        self._data, self._validation_data, self._borrowed, self._seed = data, validation_data, module, seed
         self._layout = ParamLayout(module, settings.split)
         self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
         self._find_target = find_target or self._loss_caller.find_target
@@ -95,7 +99,7 @@ class ModuleTask(Task):
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
         self._modes = training_modes(module)
         self._training = True
-        self._values = ModuleStateLoader(module, self._layout)
+        self._loader = ModuleStateLoader(module, self._layout)
         self._embedding: nn.Embedding | None = None
         self._is_probed = False
 
@@ -164,12 +168,18 @@ class ModuleTask(Task):
     @property
     def module(self) -> nn.Module:
         """The user's module, holding the initial parameters until a pass loads other values."""
-        return self._module
+        self._loan.activate()
+        return self._borrowed
+
+    @property
+    def _values(self) -> ModuleStateLoader:
+        self._loan.activate()
+        return self._loader
 
     @property
     def state_roots(self) -> tuple[object, ...]:
         """The objects that may hold state other than parameters and buffers: the module and the loss function."""
-        return self._module, self._loss_caller.function
+        return self.module, self._loss_caller.function
 
     def initial(self) -> dict[str, Tensor]:
         return self._values.copy_values(self._initial.read())
@@ -184,7 +194,7 @@ class ModuleTask(Task):
     def state_dict(self, values: dict[str, Tensor]) -> dict[str, Any]:
         params = {name: values[name] for name in self._initial.shapes}
         self._values.load(params, {name: x for name, x in values.items() if name in self._changing})
-        return dict(self._module.state_dict())
+        return dict(self.module.state_dict())
 
     def split_weights(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the matrices of the fused weights in a state dict, by the names and shapes that workers store."""
@@ -193,12 +203,13 @@ class ModuleTask(Task):
         return {part: x.reshape(self._initial.shapes[part]) for part, x in parts.items()}
 
     def save_config(self, folder: Path) -> None:
-        save_adapter(self._module, folder, self.saves_adapter_only)
-        hugging_face.save_config(self._module, folder)
+        save_adapter(self.module, folder, self.saves_adapter_only)
+        hugging_face.save_config(self.module, folder)
         if self._save_tokenizer is not None:
             self._save_tokenizer(folder)
 
     def batch(self, slot: int, step: int) -> Any:
+        self._loan.activate()  # a dataset may call the module
         return self._data.batch(slot, step)
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
@@ -206,6 +217,7 @@ class ModuleTask(Task):
 
     @contextmanager
     def around(self, draw: RngKey, *, watched: bool = False) -> Iterator[RngUsage]:
+        self._loan.activate()
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
         with seed_global_rngs(key, watched=watched) as drawing, grouped_mm_in_any_dtype(self._device):
             yield drawing
@@ -226,7 +238,7 @@ class ModuleTask(Task):
     ) -> dict[str, Tensor]:
         # As in training, parameters that forward modifies in place are passed among the buffers too.
         buffers = {**{name: params[name] for name in self.buffers() if name in params}, **buffers}
-        with replace_running_statistics(self._module) as names:
+        with replace_running_statistics(self.module) as names:
             return {name: x for name, x in self.forward(params, buffers, micro)[1].items() if name in names}
 
     def split_stages(self, starts: Sequence[int]) -> Sequence[Stage]:
@@ -237,7 +249,7 @@ class ModuleTask(Task):
                 yield partial(self.compute_loss, self.batch(slot, 1), self._initial.read())
 
         trials = [partial(trial, slot) for slot in range(self._probe_batches)]
-        split = SplitModule(self, self._values, *probe_stages(self, self._module, self._layout, starts, trials))
+        split = SplitModule(self, self._values, *probe_stages(self, self.module, self._layout, starts, trials))
         if self._device.type != "meta":
             split.verify()
         return split.stages
@@ -257,7 +269,7 @@ class ModuleTask(Task):
         key = dtype, checkpointing, self.output_dtype
         if key not in self._footprints:
             segments = self.stretches or ()
-            self._footprints[key] = module_footprints(self._module, segments, batch, run, dtype, checkpointing)
+            self._footprints[key] = module_footprints(self.module, segments, batch, run, dtype, checkpointing)
         return self._footprints[key]
 
     @property
@@ -327,7 +339,7 @@ class ModuleTask(Task):
             return x.to(dtype) if cast else x.clone()
 
         def call_module(*args: Any, **kwargs: Any) -> Any:
-            output = self._cast_output(self._module(*args, **kwargs))
+            output = self._cast_output(self.module(*args, **kwargs))
             if outputs is not None:
                 outputs.append(output)
             return output
@@ -361,7 +373,7 @@ class ModuleTask(Task):
     def _check_constants(self, when: str) -> None:
         for name, x in self._constants.items():
             if self._values.is_buffer_modified(name, x):
-                now = self._module.get_buffer(name)
+                now = self.module.get_buffer(name)
                 if not is_extension_of(now, x):
                     raise RunError(
                         f"the module changed its buffer {name!r} {when}, but not in the initial trial passes; "
@@ -371,6 +383,7 @@ class ModuleTask(Task):
                 self._constants[name] = now.detach().clone()
 
     def _set_mode(self, *, training: bool) -> None:
+        self._loan.activate()
         if training == self._training:
             return
         for layer, mode in self._modes.items():
