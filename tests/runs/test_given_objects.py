@@ -159,6 +159,7 @@ CALLS = {
     "sweep": lambda scenario: simdist.sweep(scenario, {"seed": [0, 1]}, progress=False),
     "tune": lambda scenario: simdist.tune(scenario, {"optimizer.lr": [0.1, 0.2]}, seeds=[5], trials=2, progress=False),
     "plan": lambda scenario: simdist.plan(scenario, {"mesh.stages": 2}),
+    "plan-collate": lambda scenario: simdist.plan(scenario, SETTINGS["collate"]),
     "plan-shapes": lambda scenario: simdist.plan(override(scenario, {"workload": SHAPES})),
     "check_method": lambda scenario: check_method(scenario, skip=("stacked", "retime", "sharding")),
     "parameters": load_from_checkpoint,

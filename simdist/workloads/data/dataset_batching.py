@@ -294,6 +294,8 @@ def _serialize_leaf(leaf: Any) -> bytes:
         except (TypeError, ValueError, RuntimeError):  # for example a string or a PIL image
             pixels = leaf.tobytes() if hasattr(leaf, "tobytes") else b""
             return re.sub(r" at 0x[0-9a-f]+", "", repr(leaf)).encode() + bytes(pixels)
+    if leaf.is_meta:  # a plan's batch
+        return f"{leaf.dtype}{tuple(leaf.shape)}".encode()
     flat = leaf.detach().cpu().contiguous()
     raw: bytes = flat.reshape(-1).view(torch.uint8).numpy().tobytes()
     return f"{flat.dtype}{tuple(flat.shape)}".encode() + raw
