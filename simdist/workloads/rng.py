@@ -130,7 +130,7 @@ def generator_checksum(x: Any) -> int:
 
 def capture_generator(x: Any) -> Callable[[], object] | None:
     """Return a function that gives a random generator its current state again, or None if it has no state."""
-    if isinstance(x, torch.Generator | np.random.RandomState):
+    if hasattr(x, "set_state"):  # torch.Generator and RandomState
         return partial(x.set_state, x.get_state())
     if isinstance(x, random.Random):
         return None if isinstance(x, random.SystemRandom) else partial(x.setstate, x.getstate())

@@ -157,7 +157,7 @@ def _is_state(x: Any) -> bool:
 
 def _count_references(objects: dict[int, Any], key: int) -> int:
     count = sys.getrefcount(objects[key])
-    if has_type(objects[key], Tensor) and Tensor._use_count(objects[key]) > 1:
+    if has_type(objects[key], Tensor) and objects[key]._use_count() > 1:
         return count - _count_native_references()
     return count
 
