@@ -119,7 +119,7 @@ def _is_from_cpp(destination: Any) -> bool:
 
 def _redirect_types(device: CudaDevice) -> None:
     """Replace ``Tensor.type``, whose classes and names, such as ``torch.cuda.FloatTensor``, include the device."""
-    cast = Tensor.type
+    cast: Any = Tensor.type
 
     @functools.wraps(cast)
     def change_type(x: Tensor, dtype: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:

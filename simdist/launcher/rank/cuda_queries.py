@@ -25,7 +25,7 @@ KERNEL_PACKAGES = ("triton", "flash_attn", "flash_attn_interface", "apex", "tran
 
 def report_places(device: CudaDevice, available: bool) -> None:
     """Replace ``device``, ``is_cuda`` and their relatives. Unless CUDA is ``available``, all code sees the CPU."""
-    get_real_device = torch._C.TensorBase.device.__get__  # type: ignore[attr-defined]  # the stubs omit the descriptor
+    get_real_device = torch._C.TensorBase.device.__get__
     callers: dict[CodeType, bool] = {}
 
     def sees_cuda(frame: FrameType) -> bool:

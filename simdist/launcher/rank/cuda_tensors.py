@@ -89,7 +89,7 @@ def _get_default_device() -> torch.device | None:
     """Return the device of the innermost ``with device`` block, or that of ``torch.set_default_device``."""
     if not torch._C._is_torch_function_mode_enabled():
         return None
-    modes = _get_current_function_mode_stack()  # type: ignore[no-untyped-call]  # torch leaves it without types
+    modes = _get_current_function_mode_stack()
     return next((mode.device for mode in reversed(modes) if isinstance(mode, _device.DeviceContext)), None)
 
 

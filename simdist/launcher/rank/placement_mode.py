@@ -20,6 +20,9 @@ class PlacementMode(TorchDispatchMode):
 
     supports_higher_order_operators = True
 
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
+
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # the compiler is disabled, and its guard would slow down every operator
@@ -45,7 +48,7 @@ def follow_operators(device: CudaDevice, shapes_only: bool) -> None:
     def follow_thread() -> None:
         if not getattr(state, "is_followed", False):
             state.is_followed = True
-            _insert_lowest(PlacementMode())  # type: ignore[no-untyped-call]  # torch leaves it without types
+            _insert_lowest(PlacementMode())
         elif torch._C._len_torch_dispatch_stack():
             # If the mode started within inference_mode, leaving that block has switched it off.
             torch._C._dispatch_tls_set_dispatch_key_included(torch._C.DispatchKey.Python, True)
