@@ -10,17 +10,16 @@ dry run assumes. A program that reads tensor values in any other way does not su
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from simdist.codecs import payload_bytes
-from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps, WaveOps
 from simdist.engines.block_collectives import LocalGroups
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import WireCodecs
@@ -33,12 +32,11 @@ from simdist.program import MeshShape, Worker
 from simdist.program.meta_shape_cache import MetaShapeCache
 from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.program import Program
+from simdist.program.repeats import RepeatOffer
 from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScatter, Wave
 from simdist.program.worker import PackFn, UsageHint
 
 META = torch.device("meta")
-
-T = TypeVar("T")
 
 
 class MetaGradients:
@@ -62,21 +60,15 @@ class MetaGradients:
 
 
 class MetaOps(SingleWorkerOps):
-    """Local operations on meta tensors for the worker ``index``."""
+    """Local operations on meta tensors for the worker ``index``.
 
-    def __init__(self, index: int = 0) -> None:
+    Args:
+        block_results: Where equal blocks share their results. With None, every block and micro-batch is executed.
+    """
+
+    def __init__(self, index: int = 0, block_results: dict[Hashable, Any] | None = None) -> None:
         self._index = index
-        self._shared: dict[object, tuple[object, Any]] = {}
-
-    def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
-        """Reuse the read-only result of a ``partial`` with the same arguments, as when a unit is gathered again."""
-        if not isinstance(function, partial) or function.keywords or not x.is_meta:
-            return function(x)
-        key = function.func, *map(id, function.args), x.shape, x.dtype
-        if key not in self._shared:
-            self._shared[key] = function, function(x)  # the function keeps the arguments' identities in use
-        result: T = self._shared[key][1]
-        return result
+        self._block_results = block_results
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self._index)
@@ -95,10 +87,47 @@ class MetaOps(SingleWorkerOps):
     def renumber(self, index: int, count: int) -> MetaOps:
         ops = type(self)(index)
         ops.offers_uniform_calls = self.offers_uniform_calls
+        ops._block_results = self._block_results
         return ops
 
     def alone(self) -> MetaOps:
         return self
+
+
+class MetaDescriptors:
+    """The descriptors of collectives on meta tensors, which are encoded once for each shape and codec.
+
+    Args:
+        encode: Returns the descriptors of a request.
+    """
+
+    def __init__(self, encode: Callable[[Collective], Sequence[CollectiveOp]]) -> None:
+        self._encode = encode
+        #: By everything about a request but its tensor's name, and then by that name.
+        self._known: dict[Hashable, dict[str, Sequence[CollectiveOp]]] = {}
+
+    def describe(self, request: Collective) -> Sequence[CollectiveOp]:
+        """Return the descriptors of a request."""
+        x, label = request.tensor, request.label
+        with torch._C.DisableTorchFunction():
+            shape = (x.shape, x.dtype) if isinstance(x, Tensor) and x.is_meta else None
+        if shape is None:
+            return self._encode(request)
+        options = [value for name, value in vars(request).items() if name not in ("axis", "tensor", "label")]
+        coding = [value for name, value in vars(label).items() if name != "tensor"]
+        by_name = self._known.setdefault(
+            (type(request), request.axis.name, request.axis.size, shape, *options, *coding), {}
+        )
+        if not by_name:
+            by_name[label.tensor] = self._encode(request)
+        elif label.tensor not in by_name:
+            by_name[label.tensor] = [_rename_op(op, label.tensor) for op in next(iter(by_name.values()))]
+        return by_name[label.tensor]
+
+
+def _rename_op(op: Any, tensor: str) -> Any:
+    parts = {name: _rename_op(part, tensor) for name in ("encode", "decode", "then") if (part := vars(op).get(name))}
+    return type(op)(**{**vars(op), **parts, "tensor": tensor})
 
 
 class MetaResolver(Resolver):
@@ -108,24 +137,27 @@ class MetaResolver(Resolver):
         self._wiring = wiring
         # A dry run needs only the first phase of each collective, which encodes the local input.
         self._groups = LocalGroups(mesh, range(1), [range(mesh.workers)], 0)
-        self._gathers: dict[object, Sequence[CollectiveOp]] = {}
+        self._descriptors = MetaDescriptors(self._encode)
+        #: The waves of the current step.
+        self._issued: list[WaveOps] = []
 
-    def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
+    def resolve(self, waves: Sequence[Wave]) -> tuple[list[Any], StepOps]:
         (wave,) = waves
-        return resolve_wave(wave, self._execute)
+        if not isinstance(wave, RepeatOffer):
+            answers, ops = resolve_wave(wave, self._execute)
+        elif iteration := wave.find_repeated(self._issued):
+            answers = [(True,)]
+            ops = tuple(self._issued[iteration]) * wave.count
+        else:
+            return [None], ()
+        self._issued += ops
+        return answers, ops
+
+    def finish(self) -> None:
+        self._issued = []
 
     def _execute(self, request: Collective) -> tuple[Tensor, Sequence[CollectiveOp]]:
-        ops = self._descriptors(request)
-        return request.tensor.new_empty(collective_output_shape(request)), ops
-
-    def _descriptors(self, request: Collective) -> Sequence[CollectiveOp]:
-        if not isinstance(request, AllGather) or request.label.purpose != "param_gather":
-            return self._encode(request)
-        # Every pass of every micro-batch gathers the same parameters.
-        key = request.label, request.axis.name, request.dim, request.tensor.shape, request.tensor.dtype
-        if key not in self._gathers:
-            self._gathers[key] = self._encode(request)
-        return self._gathers[key]
+        return make_collective_output(request), self._descriptors.describe(request)
 
     def _encode(self, request: Collective) -> Sequence[CollectiveOp]:
         coder = self._wiring.coder(request, self.step)
@@ -134,6 +166,13 @@ class MetaResolver(Resolver):
             payload = coder.encode(coder.slices(request.tensor, 0), GroupRanks([0]), slices=1)
             return coder.ops(PayloadSize.of(request.tensor, 0, payload_bytes(payload)))
         return self._groups.start_collective([request], coder).ops
+
+
+def make_collective_output(request: Collective) -> Tensor:
+    """Return an uninitialized tensor like a rank's output of a collective."""
+    with torch._C.DisableTorchFunction():
+        output: Tensor = request.tensor.new_empty(collective_output_shape(request))
+    return output
 
 
 def collective_output_shape(request: Collective) -> tuple[int, ...]:
@@ -199,15 +238,23 @@ def meta_random_mode(shapes: MetaShapeCache | None = None) -> Iterator[MetaRando
         yield mode
 
 
-def make_meta_worker(mesh: MeshShape, index: int, seed: int) -> Worker:
-    """Create a :class:`Worker` handle that operates on meta tensors. In lockstep, worker 0 represents all workers."""
-    return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, MetaOps(index))
+def make_meta_worker(
+    mesh: MeshShape, index: int, seed: int, block_results: dict[Hashable, Any] | None = None
+) -> Worker:
+    """Create a :class:`Worker` handle with :class:`MetaOps`. In lockstep, worker 0 represents all workers."""
+    return Worker(index, mesh.workers, inline_worker(mesh, index, seed).mesh, seed, MetaOps(index, block_results))
 
 
-def make_meta_engine(program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int) -> LocalEngine:
+def make_meta_engine(
+    program: Program, mesh: MeshShape, wiring: WireCodecs, seed: int, shortcuts: bool = True
+) -> LocalEngine:
     """Create the dry-run engine, which must be run inside :func:`meta_random_mode`.
 
     It records the same operations as the other engines, provided that data-dependent branches take the outcome that the
     program declares for dry runs. Its state is that of a single worker, on the meta device.
+
+    Args:
+        shortcuts: Whether equal blocks and micro-batches are executed only once. The operations are the same.
     """
-    return LocalEngine(program, [make_meta_worker(mesh, 0, seed)], MetaResolver(mesh, wiring), None)
+    worker = make_meta_worker(mesh, 0, seed, {} if shortcuts else None)
+    return LocalEngine(program, [worker], MetaResolver(mesh, wiring), None)

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attacks import Attack
+from simdist.parallelism.equal_blocks import share_requests
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
@@ -222,18 +223,35 @@ class Reduction:
     ) -> Values:
         if not gradients:
             return {}
-        method, named = self._method(axis), {piece.name: x for piece, x in gradients.items()}
-        states = {name: memories[f"{axis}/{name}"] for name in named}
-        links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
+        keys = [f"{axis}/{piece.name}" for piece in gradients]
+        states = [memories[key] for key in keys]
         if axis == "replicas" and worker.mesh.replicas.size == 1:
             # A subgroup of one replica sends nothing, so it skips the method, as a mesh of one does.
-            new |= {f"{axis}/{name}": state for name, state in states.items()}
-            return named
-        (named, states), shared = isolate_inputs(method, (named, states))
+            new |= zip(keys, states, strict=True)
+            return {piece.name: x for piece, x in gradients.items()}
+        method = self._method(axis)
+        combine = partial(self._combine, axis, gradients, states, worker, step)
+        if type(method).__module__.startswith("simdist."):  # a user's class may treat parameters by name
+            rates = [self.lr(piece.name, step) if step else 0.0 for piece in gradients]
+            call = id(method), axis, worker.mesh.workers.label.purpose, step, *rates
+            means, states = await share_requests(worker, list(gradients), call, [*gradients.values(), states], combine)
+        else:
+            means, states = await combine()
+        new |= zip(keys, states, strict=True)
+        return {piece.name: mean for piece, mean in zip(gradients, means, strict=True)}
+
+    async def _combine(
+        self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
+    ) -> tuple[list[Tensor], list[Any]]:
+        """Return the mean and the new state of each gradient, given its state ``before``."""
+        method = self._method(axis)
+        named = {piece.name: x for piece, x in gradients.items()}
+        links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
+        (named, states), shared = isolate_inputs(method, (named, dict(zip(named, before, strict=True))))
         with check_purity(f"compression {method.name!r}", shared, "a gradient or its state"):
             means, states = await method.combine(named, states, links)
-        new |= {f"{axis}/{name}": state for name, state in states.items()}
-        return {piece.name: self._without_padding(piece, means[piece.name], worker) for piece in gradients}
+        after = [states.get(piece.name, state) for piece, state in zip(gradients, before, strict=True)]
+        return [self._without_padding(piece, means[piece.name], worker) for piece in gradients], after
 
     def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
         """Return a ``[shards, rows]`` mask of the non-padding rows, or None if there is no padding."""

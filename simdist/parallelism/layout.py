@@ -20,6 +20,7 @@ from torch import Tensor
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_front, stacks
+from simdist.parallelism.equal_blocks import share_between_blocks
 from simdist.parallelism.grad_readiness import gradients_in_ready_order
 from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.unit_layout import Piece, UnitLayout
@@ -143,11 +144,16 @@ class Layout:
 
     def shard(self, full: Values, worker: Worker) -> Values:
         """Return this worker's shard ``[..., rows, ...]`` of every full parameter."""
-        local = {}
+        local: Values = {}
         for unit in self.units:
-            for piece in unit.pieces:
-                chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
-                local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
+            local |= share_between_blocks(worker, self._shard)(unit.pieces, full, worker)
+        return local
+
+    def _shard(self, pieces: tuple[Piece, ...], full: Values, worker: Worker) -> Values:
+        local = {}
+        for piece in pieces:
+            chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
+            local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
         return local
 
     def stack(self, local: Values) -> list[Tensor]:
@@ -172,14 +178,15 @@ class Layout:
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
         whole = await self._gather_flat(group, local, worker)
-        return worker.ops.apply_shared(partial(self._unpack, group), whole)
+        return worker.ops.apply_shared(partial(share_between_blocks(worker, self._unpack), group), whole)
 
     async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Any:
-        shards, wire, flat = worker.mesh.shards, group[0].wire, None
-        parts = [local[p.name].flatten(-len(p.shape)) for p in group]
-        if shards.size > 1 and parts[0].is_cpu and self.is_large(group):
-            flat = worker.ops.join_parts(parts, shards.all_gather_request(None, -1, wire=wire))
-        return await shards.all_gather(flat or torch.cat(parts, -1), -1, wire=wire)
+        shards = worker.mesh.shards
+        wire = group[0].wire
+        flat = None
+        if shards.size > 1 and local[group[0].name].is_cpu and self.is_large(group):
+            flat = worker.ops.join_parts(_flatten_shards(group, local), shards.all_gather_request(None, -1, wire=wire))
+        return await shards.all_gather(flat or share_between_blocks(worker, _join_shards)(group, local), -1, wire=wire)
 
     def _unpack(self, group: tuple[Piece, ...], whole: Tensor | Sequence[Sequence[Tensor]]) -> Values:
         if isinstance(whole, Sequence):
@@ -236,7 +243,7 @@ class Layout:
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
         """Split a reduce-scattered flat chunk into this worker's shard of each parameter."""
-        return self._cut(buffer, worker.ops.realize(flat))
+        return share_between_blocks(worker, self._cut)(buffer, worker.ops.realize(flat))
 
     async def average_buffer(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
         """Average a reduce-scattered chunk over replicas and return the shards of all its parameters.
@@ -254,10 +261,19 @@ class Layout:
         """Average the shards of ``pieces`` over replicas in one flat buffer."""
         if not pieces or self.mesh.replicas == 1:
             return {}
-        flat = torch.cat([values[p.name].flatten(-len(p.shape)) for p in pieces], -1)
-        return self._cut(pieces, await worker.mesh.replicas.mean(flat, wire=pieces[0].wire))
+        flat = share_between_blocks(worker, _join_shards)(pieces, values)
+        mean = await worker.mesh.replicas.mean(flat, wire=pieces[0].wire)
+        return share_between_blocks(worker, self._cut)(pieces, mean)
 
     @staticmethod
     def _cut(pieces: tuple[Piece, ...], flat: Tensor) -> Values:
         chunks = flat.split([p.size for p in pieces], -1)
         return {p.name: p.local(x) for p, x in zip(pieces, chunks, strict=True)}
+
+
+def _flatten_shards(pieces: tuple[Piece, ...], local: Values) -> list[Tensor]:
+    return [local[piece.name].flatten(-len(piece.shape)) for piece in pieces]
+
+
+def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
+    return torch.cat(_flatten_shards(pieces, local), -1)

@@ -20,6 +20,7 @@ from simdist.optimizers.base import Closure
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist.parallelism.closure import StepClosure
+from simdist.parallelism.equal_blocks import share_between_blocks
 from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
@@ -39,6 +40,7 @@ from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales
 from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Donation, Report
+from simdist.program.repeats import RepeatedLoop
 from simdist.program.worker import Gradients
 
 #: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
@@ -223,14 +225,22 @@ class Replica(ReplicaEvaluation):
         job = self.job
         local = self.local(state, state.params)
         reduced: Values = {}
-        losses = []
+        losses: list[Any] = []
         memories, buffers = state.memories, state.buffers
         for transform in job.transforms:
             await transform.simulate(worker, self.layout)
+        is_regular = type(self) is Replica and job.task.scale_costs is None  # an override may treat each differently
+        rounds = RepeatedLoop(worker, is_regular and job.sync_every)
         for micros in job.rounds:
+            if await rounds.skips(job.accumulate - micros[0], (memories, buffers)):
+                losses.append(losses[-1])
+                continue
             buffers = await self._broadcast_buffers(worker, buffers)
             gradients: Gradients | None = None
+            unreduced = RepeatedLoop(worker, is_regular)
             for micro in micros:
+                if await unreduced.skips(micros[-1] - micro):
+                    continue
                 scales = job.batch_costs.select(worker, step, micro, data_shard)
                 scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
                 full = await self.forward(worker, local, **scaled)
@@ -313,7 +323,7 @@ class Replica(ReplicaEvaluation):
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
             for buffer in unit.buffers:
                 use, key = self.reduction.use_of(buffer, on_wire), buffer[0].name
-                pack = partial(self.layout.pack, buffer, dtype=self.job.precision.reduce)
+                pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=self.job.precision.reduce)
                 if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
                     pack = partial(self.layout.pack_into, buffer, out=total, add=True)
                 buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from math import prod
 
 import torch
@@ -41,7 +42,7 @@ class Piece:
         """Shape of the parameter in the model."""
         return (*self.shape[1 : self.dim + 1], self.shape[0], *self.shape[self.dim + 1 :])
 
-    @property
+    @cached_property
     def size(self) -> int:
         """Number of elements in one shard, including padding."""
         return self.rows * prod(self.shape[1:])

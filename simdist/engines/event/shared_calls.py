@@ -9,28 +9,18 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
-import torch
-from torch import Tensor
-
-from simdist.communication.descriptors import CollectiveOp, WaveOps
+from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.event_log import EventLog
 from simdist.engines.dry_run import MetaRandomMode
 from simdist.program import Axis, Mesh, Worker
 from simdist.program.mesh import parse_axis
 from simdist.program.offers import UniformCall
+from simdist.program.repeats import NotComparableError, RepeatOffer, summarize_shapes
 from simdist.program.requests import HandleEvent, Offer, Receive, Request, Send
-from simdist.program.state_serialization import DynamicState, copy_containers
+from simdist.program.state_serialization import copy_containers
 
 #: Returns the descriptor and the result of a collective or a local request.
 RequestResolver = Callable[[Request], tuple[Any, Any]]
-
-#: Real tensors up to this size, such as step counters, are compared by value. Larger ones prevent sharing.
-MAX_COMPARED_ELEMENTS = 256
-_PLAIN_TYPES = frozenset({bool, int, float, str, type(None), torch.dtype, torch.Size})
-
-
-class _NotSharedError(Exception):
-    """Raised for a call that may differ between workers."""
 
 
 class _HiddenIndex:
@@ -40,7 +30,7 @@ class _HiddenIndex:
 
     def _use(self, *args: object) -> NoReturn:
         self.used = True
-        raise _NotSharedError
+        raise NotComparableError
 
     __getattr__ = __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __bool__ = _use
     __index__ = __int__ = __float__ = __repr__ = __format__ = _use
@@ -88,7 +78,7 @@ class SharedCalls:
         values: list[Hashable] = []
         try:
             shapes = (call.function, *(_summarize_argument(*item, values) for item in call.arguments.items()))
-        except _NotSharedError:
+        except NotComparableError:
             return None
         key = shapes, step, tuple(values)
         try:
@@ -123,24 +113,27 @@ class SharedCalls:
         dealer = worker.dealer and replace(worker.dealer, index=index)
         hidden = replace(worker, index=index, mesh=mesh, dealer=dealer, observations=[])
         coroutine = call.function(**{**copy_containers(call.arguments), "worker": hidden})
-        waves: list[WaveOps] = []
-        answers = None
+        waves: list[int] = []
+        answers: tuple[Any, ...] | None = None
         try:
             with self._mode:
                 while True:
                     wave = coroutine.send(answers)
                     if isinstance(wave, Offer):
                         answers = None
+                        if isinstance(wave, RepeatOffer) and (iteration := wave.find_repeated(waves)):
+                            waves += waves[iteration] * wave.count
+                            answers = (True,)
                         continue
                     if any(isinstance(request, (Send, Receive, HandleEvent)) for request in wave):
                         return None
                     resolved = [self._resolve(request) for request in wave]
-                    waves.append(tuple(op for op, _ in resolved))
+                    waves.append(self._log.intern_wave(tuple(op for op, _ in resolved)))
                     answers = tuple(answer for _, answer in resolved)
         except StopIteration as stop:
             if index.used:
                 return None
-            return _Recording(tuple(map(self._log.intern_wave, waves)), _axis_names(worker), stop.value)
+            return _Recording(tuple(waves), _axis_names(worker), stop.value)
         except (Exception, SystemExit):  # If the hidden index is not the cause, the worker's own call raises it again.
             return None
         finally:
@@ -172,7 +165,7 @@ def _summarize_argument(name: str, value: Any, values: list[Hashable]) -> Hashab
     if name == "worker":
         axes = tuple((parse_axis(axis.name)[0], axis.size, axis.label) for axis in _axes(value))
         return axes, value.count, value.measures, value.dealer and value.dealer.size, type(value.ops)
-    return name if name == "step" else (name, _summarize(value, values))
+    return name if name == "step" else (name, summarize_shapes(value, values))
 
 
 class _Identity:
@@ -186,21 +179,3 @@ class _Identity:
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Identity) and other._value is self._value
-
-
-def _summarize(value: Any, values: list[Hashable]) -> Hashable:
-    """Return ``value`` with each tensor replaced by its shape and dtype; append real tensors' data to ``values``."""
-    if isinstance(value, Tensor):
-        if not value.is_meta:
-            if value.numel() > MAX_COMPARED_ELEMENTS:
-                raise _NotSharedError
-            values.append(repr(value.tolist()))
-        return value.shape, value.dtype, value.is_meta
-    kind = type(value)
-    if kind in _PLAIN_TYPES:
-        return kind, value
-    if isinstance(value, (list, tuple)):
-        return kind, *[_summarize(item, values) for item in value]
-    if kind in (dict, DynamicState):
-        return kind, *value, *[_summarize(item, values) for item in value.values()]
-    raise _NotSharedError

@@ -27,6 +27,7 @@ from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
 from simdist.program.objective import MicroBatch, RngKey, is_unlabeled
 from simdist.program.offers import uniform
+from simdist.program.repeats import RepeatedLoop
 from simdist.program.worker import Gradients, PackFn, UsageHint
 from simdist.workloads.stages import StagePass, Tensors
 
@@ -123,7 +124,13 @@ class StagePasses:
         def load(number: int) -> MicroBatch:
             return self._load(worker, number, data_shard, like.is_meta)
 
+        # Between warm-up and cool-down, each iteration is one forward and one backward pass.
+        steady = RepeatedLoop(worker, options.flushes and type(link) is PlainLink and job.task.scale_costs is None)
         for number in range((step - 1) * count, step * count):
+            if await steady.skips(horizon - stage.in_flight + 1 - number):
+                if number in options.graphs:
+                    options.graphs[number + len(waiting)] = options.graphs.pop(number)
+                continue
             while (ahead := number + len(waiting)) < min(number + stage.in_flight, horizon):
                 if ahead % count == 0:
                     await tied_weights.lend_weights(worker, stage, local)

@@ -1,0 +1,116 @@
+"""Loops whose iterations issue the same requests, of which a dry run executes only the first few."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.program.requests import Offer
+from simdist.program.state_serialization import DynamicState
+from simdist.program.suspend import issue_offer
+
+if TYPE_CHECKING:
+    from simdist.program.worker import Worker
+
+#: Real tensors up to this size, such as step counters, are compared by value. Larger ones prevent sharing.
+MAX_COMPARED_ELEMENTS = 256
+_PLAIN_TYPES = frozenset({bool, int, float, str, type(None), torch.dtype, torch.Size})
+
+
+class NotComparableError(Exception):
+    """Raised for a value that may affect a call through more than its summary."""
+
+
+def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
+    """Return ``value`` with each tensor replaced by its shape and dtype; append real tensors' data to ``values``."""
+    if isinstance(value, Tensor):
+        if not value.is_meta:
+            if value.numel() > MAX_COMPARED_ELEMENTS:
+                raise NotComparableError
+            values.append(repr(value.tolist()))
+        return value.shape, value.dtype, value.is_meta
+    kind = type(value)
+    if kind in _PLAIN_TYPES:
+        return kind, value
+    if isinstance(value, (list, tuple)):
+        return kind, *[summarize_shapes(item, values) for item in value]
+    if kind in (dict, DynamicState):
+        return kind, *value, *[summarize_shapes(item, values) for item in value.values()]
+    raise NotComparableError
+
+
+def summarize_state(state: Any) -> Hashable | None:
+    """Return a key that is equal for states that a dry run cannot tell apart, or None if there is no such key."""
+    values: list[Hashable] = []
+    try:
+        with torch._C.DisableTorchFunction():  # a dry run's mode would take this for a read by the program
+            return summarize_shapes(state, values), tuple(values)
+    except NotComparableError:
+        return None
+
+
+class _IterationStart(NamedTuple):
+    waves: int
+    state: Hashable
+
+
+@dataclass(frozen=True, eq=False)
+class RepeatOffer(Offer):
+    """The offer to record a loop's latest iteration ``count`` more times. An engine that does so answers ``(True,)``.
+
+    Attributes:
+        state: The summary of what the next iteration gets from the earlier ones.
+        starts: Where the earlier iterations began. All offers of a loop share this list.
+    """
+
+    count: int
+    state: Hashable
+    starts: list[_IterationStart] = field(default_factory=list)
+
+    def find_repeated(self, issued: Sequence[Any]) -> slice | None:
+        """Return the latest iteration's part of ``issued``, the worker's waves so far, if it may be repeated.
+
+        It must have issued the same waves as the iteration before it, and neither may have changed the state.
+        """
+        self.starts.append(_IterationStart(len(issued), self.state))
+        if len(self.starts) < 3:
+            return None
+        first, second, third = self.starts[-3:]
+        if first.state == second.state == third.state and issued[first.waves : second.waves] == issued[second.waves :]:
+            return slice(second.waves, third.waves)
+        return None
+
+
+class RepeatedLoop:
+    """A loop that asks :meth:`skips` at the start of each iteration. Real workers never skip one.
+
+    Args:
+        is_regular: Whether an iteration's requests depend on nothing but the state that it passes to :meth:`skips`.
+    """
+
+    def __init__(self, worker: Worker, is_regular: bool = True) -> None:
+        self._offers = is_regular and worker.ops._block_results is not None
+        self._starts: list[_IterationStart] = []
+        self._skipped = 0
+
+    async def skips(self, remaining: int, state: Any = None) -> bool:
+        """Return whether the engine has already recorded this iteration.
+
+        Args:
+            remaining: How many iterations, including this one, are like the previous one.
+            state: What this iteration gets from the earlier ones, as tensors and plain values.
+        """
+        if self._offers and not self._skipped and remaining > 0:
+            summary = summarize_state(state)
+            if summary is None:
+                self._offers = False
+            elif await issue_offer(RepeatOffer(remaining, summary, self._starts)):
+                self._skipped = remaining
+        if not self._skipped:
+            return False
+        self._skipped -= 1
+        return True
