@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
@@ -13,6 +12,7 @@ from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.estimate import ranking
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.core import plan as planned
+from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
@@ -118,7 +118,7 @@ def plan(
     estimate = planned(_get_only_scenario(model, points))
     (notes,) = list_plan_notes([estimate], given)
     _print_unused(notes)
-    return replace(estimate, notes=tuple(notes))
+    return replace_lazily(estimate, notes=tuple(notes))
 
 
 @preserve_user_state()

@@ -9,9 +9,9 @@ under autocast keeps and sends gradients in float32, unless ``bf16_compress_hook
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
@@ -51,7 +51,7 @@ def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None 
         return planned
     other = HALF_SIZE_CODEC if codec == STANDARD_CODEC else STANDARD_CODEC
     seconds = estimate_step_seconds(override(scenario, {"wire.grads": other}), simulators)
-    return replace(planned, otherwise=(other, seconds))
+    return replace_lazily(planned, otherwise=(other, seconds))
 
 
 def describe_reduce_dtype(scenario: Scenario) -> str:

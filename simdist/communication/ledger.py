@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from operator import attrgetter
+from typing import NamedTuple
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, SendOp, StepOps
@@ -74,6 +75,14 @@ class LedgerEntry:
         return (self.op, self.axis, self.payload_bytes, self.root, self.workers, *map(id, self.plans))
 
 
+class _Rows(NamedTuple):
+    """Consecutive rows of one step, with their (start, end) times or a function that yields them."""
+
+    step: int
+    entries: Sequence[LedgerEntry]
+    times: Sequence[tuple[float, float]] | Callable[[], Iterable[tuple[float, float]]]
+
+
 class Ledger:
     """A record of all communication in a run. Identical steps share their entries, so recording is cheap.
 
@@ -82,14 +91,14 @@ class Ledger:
     """
 
     def __init__(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
-        self._rows: list[tuple[int, LedgerEntry, float, float]] = []
+        self._parts: list[_Rows] = []
         self.change_mesh(mesh, plans)
 
     def change_mesh(self, mesh: MeshShape, plans: Callable[[StepOps], Sequence[Sequence[Plan]]]) -> None:
         """Count the following steps on ``mesh`` with the algorithms ``plans``; earlier rows stay as they are."""
         self.mesh = mesh
         self._plans = plans
-        self._first_row = len(self._rows)
+        self._first_part = len(self._parts)
         self._steps: dict[StepOps, tuple[tuple[LedgerEntry, ...], int]] = {}
         self._latest: tuple[StepOps, tuple[tuple[LedgerEntry, ...], int]] | None = None
         # Cached because a model has many tensors but few distinct sizes.
@@ -100,8 +109,10 @@ class Ledger:
     ) -> LedgerEntry:
         """Build the log entry of a collective on all process groups of its mesh axis, or only on ``workers``."""
         size = self.mesh.size(op.axis)
-        counts = Counter(plans)
-        total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts.items())
+        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
+        distinct = {id(plan): plan for plan in plans}
+        counts = [(distinct[key], n) for key, n in Counter(map(id, plans)).items()]
+        total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts)
         return LedgerEntry(
             op.op,
             op.purpose,
@@ -113,7 +124,7 @@ class Ledger:
             total / len(plans) / size,
             total,
             op.codec,
-            " and ".join(dict.fromkeys(plan.name for plan in plans)),
+            " and ".join(dict.fromkeys(plan.name for plan in distinct.values())),
             workers,
             plans,
             op.root,
@@ -126,9 +137,14 @@ class Ledger:
 
     def _step_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:
         collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
-        return tuple(
-            self.make_collective_entry(op, plans) for op, plans in zip(collectives, self._plans(ops), strict=True)
-        )
+        known: dict[tuple[int, int], LedgerEntry] = {}  # micro-batches repeat the same objects
+        entries = []
+        for op, plans in zip(collectives, self._plans(ops), strict=True):
+            key = id(op), id(plans)
+            if key not in known:
+                known[key] = self.make_collective_entry(op, plans)
+            entries.append(known[key])
+        return tuple(entries)
 
     def _look_up(self, ops: StepOps) -> tuple[tuple[LedgerEntry, ...], int]:
         """Return a step's entries and their total bytes."""
@@ -147,61 +163,102 @@ class Ledger:
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
         """Record the collectives of a synchronous training step, given the (start, end) time of each in order."""
-        for entry, (start, end) in zip(self.list_entries(ops), times, strict=True):
-            self._rows.append((step, entry, start, end))
+        rows = _Rows(step, self.list_entries(ops), spans := tuple(times))
+        assert len(spans) == len(rows.entries)
+        self._parts.append(rows)
+
+    def defer_step(self, step: int, ops: StepOps, times: Callable[[], Iterable[tuple[float, float]]]) -> None:
+        """Like :meth:`add_step`, but ``times`` is called only if the times are read."""
+        self._parts.append(_Rows(step, self.list_entries(ops), times))
 
     def add(self, step: int, entry: LedgerEntry, start: float, end: float) -> None:
         """Record one collective or message of an asynchronous run."""
-        self._rows.append((step, entry, start, end))
+        last = self._parts[-1] if len(self._parts) > self._first_part else None
+        if last and last.step == step and isinstance(last.entries, list) and isinstance(last.times, list):
+            last.entries.append(entry)
+            last.times.append((start, end))
+        else:
+            self._parts.append(_Rows(step, [entry], [(start, end)]))
 
     def step_bytes(self, ops: StepOps) -> int:
         """Return the total bytes sent by all workers in a step."""
         return self._look_up(ops)[1]
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return sum(len(part.entries) for part in self._parts)
 
     @property
     def total_bytes(self) -> int:
-        return sum(entry.sent_bytes_total for _, entry, _, _ in self._rows)
+        return sum(self.sum_bytes_by_step().values())
 
-    def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Group the current mesh's rows that send the same messages; return one entry per group and its row count.
+    def sum_bytes_by_step(self) -> Counter[int]:
+        """Return the bytes that all workers send in each step."""
+        known: dict[int, int] = {}
+        sent = Counter[int]()
+        for step, entries, _ in self._parts:
+            if id(entries) not in known:
+                known[id(entries)] = sum(entry.sent_bytes_total for entry in entries)
+            sent[step] += known[id(entries)]
+        return sent
+
+    def count_entries(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
+        """Return the entries of the current mesh in order of first use, each with the number of rows that share it.
 
         Args:
             occurrences: returns how often the rows of a step count; once by default.
         """
-        entries = [entry for _, entry, _, _ in self._rows[self._first_row :]]
-        rows = Counter(map(id, entries))
-        if occurrences is not None:
-            for step, entry, _, _ in self._rows[self._first_row :]:
-                rows[id(entry)] += occurrences(step) - 1
+        parts = self._parts[self._first_part :]
+        repeats = Counter[int]()
+        for part in parts:
+            repeats[id(part.entries)] += occurrences(part.step) if occurrences else 1
+        distinct: dict[int, LedgerEntry] = {}
+        rows = Counter[int]()
+        for key, entries in {id(part.entries): part.entries for part in parts}.items():
+            distinct.update(zip(map(id, entries), entries, strict=True))
+            for entry, count in Counter(map(id, entries)).items():
+                rows[entry] += count * repeats[key]
+        return [(entry, rows[key]) for key, entry in distinct.items()]
+
+    def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
+        """Like :meth:`count_entries`, with one entry for all those that send the same messages."""
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
-        for entry in {id(entry): entry for entry in entries}.values():
+        for entry, rows in self.count_entries(occurrences):
             key = entry.routing_key
-            groups[key] = entry, rows[id(entry)] + (groups[key][1] if key in groups else 0)
+            groups[key] = entry, rows + (groups[key][1] if key in groups else 0)
         return list(groups.values())
 
     def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
         """Return the step of each row, the entries that the rows share, and each row's index into these entries."""
-        entries = {id(row[1]): row[1] for row in self._rows}
+        rows = [entry for part in self._parts for entry in part.entries]
+        entries = {id(entry): entry for entry in rows}
         index_of = {key: index for index, key in enumerate(entries)}
-        return [row[0] for row in self._rows], list(entries.values()), [index_of[id(row[1])] for row in self._rows]
+        steps = [part.step for part in self._parts for _ in part.entries]
+        return steps, list(entries.values()), [index_of[id(entry)] for entry in rows]
 
     def columns(self) -> dict[str, list[object]]:
         """Return the table by column, in the order of :data:`COLUMNS`."""
-        table: dict[str, list[object]] = {"step": [row[0] for row in self._rows]}
+        steps, entries, indices = self.index_rows()
+        table: dict[str, list[object]] = {"step": list(steps)}
         for name in COLUMNS[1:-2]:
-            table[name] = [getattr(row[1], name) for row in self._rows]
-        table["start_seconds"] = [row[2] for row in self._rows]
-        table["end_seconds"] = [row[3] for row in self._rows]
+            values = [getattr(entry, name) for entry in entries]
+            table[name] = list(map(values.__getitem__, indices))
+        spans = [span for *_, times in self._parts for span in (times() if callable(times) else times)]
+        table["start_seconds"] = [start for start, _ in spans]
+        table["end_seconds"] = [end for _, end in spans]
         return table
 
     def sha256(self, prefix: str = "") -> str:
         """Return the SHA-256 hex digest of ``prefix`` and all rows, excluding their timestamps."""
         digest = hashlib.sha256(prefix.encode())
-        steps, entries, indices = self.index_rows()
-        texts = ["\x1f".join(map(str, _STORED_FIELDS(entry))) for entry in entries]
-        for step, index in zip(steps, indices, strict=True):
-            digest.update(f"{step}\x1f{texts[index]}\n".encode())
+        texts: dict[int, bytes] = {}
+        latest: Sequence[LedgerEntry] = ()
+        lines = [b""]
+        for step, entries, _ in self._parts:
+            if entries is not latest:
+                latest = entries
+                for key, entry in dict(zip(map(id, entries), entries, strict=True)).items():
+                    if key not in texts:
+                        texts[key] = ("".join(f"\x1f{value!s}" for value in _STORED_FIELDS(entry)) + "\n").encode()
+                lines = [b"", *map(texts.__getitem__, map(id, entries))]
+            digest.update(str(step).encode().join(lines))  # each line starts with its step
         return digest.hexdigest()

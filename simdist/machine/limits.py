@@ -43,8 +43,8 @@ LINK_LIMIT = CountLimit(
 THREAD_LIMIT = CountLimit(1024, "threads", "no machine has that many cores, and each thread uses memory")
 TENSOR_LIMIT = CountLimit(100_000, "parameter tensors", "Llama 3 405B has 1,137")
 MICRO_BATCH_LIMIT = CountLimit(10_000, "micro-batches in a step", "they run sequentially")
-PLANNED_PASS_LIMIT = CountLimit(
-    1000, "passes to plan (steps x accumulate)", "each takes about 0.1 s and they are identical"
+PLANNED_STEP_LIMIT = CountLimit(
+    20_000, "steps to plan", "a plan keeps the times of each, and one period stands for all"
 )
 PLANNED_WORKER_PASS_LIMIT = CountLimit(
     262_144, "passes to plan (workers x steps x accumulate)", "each worker has its own simulated clock"

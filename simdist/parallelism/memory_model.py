@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -60,7 +61,7 @@ class MemorySnapshot(NamedTuple):
     @property
     def total(self) -> float:
         """Total bytes over all categories."""
-        return sum(self.parts.values())
+        return sum(self[4:])
 
     @property
     def pools(self) -> tuple[float, float, float]:
@@ -123,16 +124,24 @@ class MemoryTracker:
         self._now = _Allocations()
         self._moments: list[MemorySnapshot] = []
 
-    def snapshots(self) -> list[MemorySnapshot]:
-        """Return the peak memory of each FSDP unit's forward, backward and reduction, and the optimizer's, in order."""
+    def snapshots(self, skips_repeats: bool = False) -> list[MemorySnapshot]:
+        """Return the peak memory of each FSDP unit's forward, backward and reduction, and the optimizer's, in order.
+
+        Args:
+            skips_repeats: Whether to leave out the micro-batches that repeat an earlier one's values, except the last.
+        """
         now, layout = self._now, self._layout
         trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:
             now.ddp = trained * self._widths.own  # DDP's gradient buckets
-        for micro in range(self._micros):
+        micro = 0
+        while micro < self._micros:
+            before = deepcopy(now)
             reduces = micro == self._micros - 1 or not self._reduces_last
             self._run(layout.passes.forward, micro, forward=True)
             self._run(layout.passes.backward, micro, forward=False, reduces=reduces)
+            is_steady = skips_repeats and micro > 0 and now == before
+            micro = max(micro + 1, self._micros - 1) if is_steady else micro + 1
         rows = trained / self._shards * self._widths.own
         self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
         return self._moments

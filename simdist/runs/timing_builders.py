@@ -13,6 +13,7 @@ from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.event.clock import EventClock
 from simdist.timing.link_traffic import LinkTraffic
+from simdist.timing.repeating_simulator import RepeatingSimulator
 from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 
@@ -23,19 +24,24 @@ def build_collectives(timed: HasTimingConfig) -> Collectives:
 
 
 def build_step_simulator(
-    timed: HasTimingConfig, compute: ComputeModel | None = None, shared: SharedResults | None = None
+    timed: HasTimingConfig,
+    compute: ComputeModel | None = None,
+    shared: SharedResults | None = None,
+    shortcuts: bool = False,
 ) -> StepSimulator:
     """Return the step-time model for the given network, compute and overlap settings.
 
     Args:
         compute: the result of :func:`build_compute`, if it has already been built.
         shared: results from settings with the same :func:`describe_routing`.
+        shortcuts: whether equal micro-batches are simulated only once, which changes the rounding of times.
 
     Raises:
         InputError: if the network has no host for some worker, or is disconnected.
     """
     mesh = timed.mesh.shape
-    return StepSimulator(
+    kind = RepeatingSimulator if shortcuts else StepSimulator
+    return kind(
         timed.network.network(mesh.workers),
         mesh.sizes,
         build_collectives(timed),
@@ -99,7 +105,7 @@ def _build_device_model(compute: ComputeSettings, workers: int) -> ComputeModel:
     )
 
 
-def build_timeline(timed: HasTimingConfig) -> EventClock:
+def build_timeline(timed: HasTimingConfig, shared: SharedResults | None = None) -> EventClock:
     """Return the simulated clock for an event-driven run, in which each worker advances on its own."""
     mesh = timed.mesh.shape
     return EventClock(
@@ -108,4 +114,5 @@ def build_timeline(timed: HasTimingConfig) -> EventClock:
         build_collectives(timed),
         build_compute(timed),
         overlap=timed.overlap,
+        graphs=None if shared is None else shared.graphs,
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simdist.errors import InputError
-from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_PASS_LIMIT, TENSOR_LIMIT, check_memory
+from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_STEP_LIMIT, TENSOR_LIMIT, check_memory
 from simdist.scenario.scenario import Scenario
 
 #: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
@@ -26,7 +26,7 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
     size = scenario.workload.size()
     TENSOR_LIMIT.check(size.tensors, "workload")
     if planned:
-        PLANNED_PASS_LIMIT.check(scenario.steps * scenario.accumulate, "steps")
+        PLANNED_STEP_LIMIT.check(scenario.steps, "steps")
         return
     if scenario.losses is not None:
         raise InputError(

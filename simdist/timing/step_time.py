@@ -8,6 +8,7 @@ both use :class:`StepSimulator`, so their times are equal.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -31,8 +32,8 @@ from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes, are
 from simdist.timing.graph.flow_replay import FlowReplay
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
-from simdist.timing.graph.task_durations import TimedGraph, time_tasks
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
+from simdist.timing.graph.tasks import StepGraph, count_collectives
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError, evaluate_uniform, is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
 from simdist.timing.shared_results import SharedResults
@@ -73,6 +74,19 @@ class StepTiming:
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
         """Each operation's earliest start and latest end over all workers, nested like the step's waves."""
+        return self._find_op_times()
+
+    @property
+    def last_end(self) -> float:
+        """The time at which the last task ends, which may be a transfer that outlasts the step."""
+        return float(self.end.max(initial=0.0))
+
+    @property
+    def collectives(self) -> Counter[str]:
+        """The number of sequential collectives on each mesh axis. Fused collectives count once."""
+        return count_collectives(self.graph.tasks)
+
+    def _find_op_times(self) -> tuple[tuple[Interval, ...], ...]:
         waves: list[list[Interval]] = [[(math.inf, -math.inf)] * len(ops) for ops in self.graph.step]
         begins, ends = (times[:, :1] if is_uniform(times) else times for times in (self.begin, self.end))
         spans = zip(self.graph.tasks, begins.min(axis=1).tolist(), ends.max(axis=1).tolist(), strict=True)
@@ -186,7 +200,7 @@ class StepSimulator:
             delays = np.reshape(lag, (-1, self._replica_size)).min(axis=1).repeat(self._replica_size)
             if longest := float(delays.max()):
                 within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
-                timing = _delay_workers(self.simulate(step, within, number, clock), delays)
+                timing = delay_workers(self.simulate(step, within, number, clock), delays)
                 self._cache_timing(key, timing)
         if timing is None:
             timing = self._price(prepared, np.array(lag), slowness, clock, in_flight)
@@ -219,9 +233,7 @@ class StepSimulator:
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        graph = self._graphs.get(step)
-        if graph is None:
-            graph = self._graphs[step] = self._overlap.graph(step)
+        graph = build_graph(step, self._overlap, self._graphs)
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in costs.graph.tasks:
@@ -246,7 +258,7 @@ class StepSimulator:
         if in_flight or prepared.detached.transfers:
             simulate = self._replay if self._exact else self._run
             result = simulate_with_background(prepared.detached, seconds, lag, clock, in_flight, simulate)
-            timing = _summarize(
+            timing = summarize_times(
                 prepared.detached.graph, result.times, kernels, result.earlier_begin, result.earlier_end
             )
             return replace(timing, in_flight=result.in_flight)
@@ -258,7 +270,7 @@ class StepSimulator:
                 times = simulate_sections(prepared.sections, seconds, lag, run)
         if times is None:
             times = self._replay(prepared.costs.graph, seconds, lag, clock)
-        return _summarize(prepared.costs.graph, times, kernels, times.begin[:0], times.end[:0])
+        return summarize_times(prepared.costs.graph, times, kernels, times.begin[:0], times.end[:0])
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         return self._evaluate_closed_form(graph, seconds, lag, clock) or self._replay(graph, seconds, lag, clock)
@@ -282,7 +294,7 @@ class StepSimulator:
         self._timings[key] = timing
 
 
-def _summarize(
+def summarize_times(
     graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
     """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
@@ -316,7 +328,7 @@ def _summarize(
     )
 
 
-def _delay_workers(timing: StepTiming, delays: Floats) -> StepTiming:
+def delay_workers(timing: StepTiming, delays: Floats) -> StepTiming:
     """Return the times of a step in which each worker does everything later by its entry of ``delays``."""
     finish = tuple((np.array(timing.finish) + delays).tolist())
     duration, advance = max(finish), min(finish)

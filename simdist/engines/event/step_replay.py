@@ -62,17 +62,18 @@ class StepReplay:
         #: The log's waves without their diagnostics.
         self._waves: list[WaveOps] = []
 
-    def run(self, complete: bool = False) -> None:
+    def run(self, complete: bool = False, until: Callable[[], bool] = lambda: False) -> None:
         """Replay until all programs have finished or the log is exhausted.
 
         Args:
             complete: Whether the log will not grow, so that its incomplete steps are replayed as well.
+            until: Returns whether to stop early.
 
         Raises:
             DeadlockError: If the workers are deadlocked.
         """
         self._cut_off |= complete
-        while self.turn():
+        while not until() and self.turn():
             pass
 
     def run_incomplete_steps(self) -> None:
@@ -86,22 +87,9 @@ class StepReplay:
         Raises:
             DeadlockError: If the workers are deadlocked.
         """
-        if not self._awake or not all(map(self._step_is_logged, self._awake)):
+        if not self._awake or not (self._cut_off or all(map(self._step_is_logged, self._awake))):
             return False
-        still_ready = []
-        for worker in self._awake:
-            reports, waves, self._turns[worker] = self._next(worker)
-            for report in reports:
-                self._steps[worker] = report[0] + 1
-                self._listener.on_report(worker, report)
-            for wave in waves:
-                self._listener.on_requests(worker, self._steps[worker], wave)
-            if waves:
-                self._timeline.submit_step(worker, waves, self._steps[worker])
-            elif self._turns[worker] in self._transcript.reports[worker]:
-                still_ready.append(worker)  # The step takes no time.
-            elif worker in self._transcript.ended:
-                self._listener.on_worker_finished(worker)
+        still_ready = list(filter(self._resume, self._awake))
         self._awake = still_ready or [
             woken.worker for woken in advance_timeline(self._timeline, self._listener, self._hold)
         ]
@@ -110,10 +98,29 @@ class StepReplay:
             advance_timeline(self._timeline, self._listener, self._hold)
         return True
 
+    def _resume(self, worker: int) -> bool:
+        """Submit a worker's next step, and return whether it takes no time."""
+        reports, waves, self._turns[worker] = self._next(worker)
+        for report in reports:
+            self._steps[worker] = report[0] + 1
+            self._listener.on_report(worker, report)
+        if waves:
+            self._submit(worker, waves)
+        elif self._turns[worker] in self._transcript.reports[worker]:
+            return True
+        elif worker in self._transcript.ended:
+            self._listener.on_worker_finished(worker)
+        return False
+
+    def _submit(self, worker: int, waves: StepOps) -> None:
+        for wave in waves:
+            self._listener.on_requests(worker, self._steps[worker], wave)
+        self._timeline.submit_step(worker, waves, self._steps[worker])
+
     def _step_is_logged(self, worker: int) -> bool:
         """Return whether the log contains all of the worker's next step."""
         last = next(reversed(self._transcript.reports[worker]), 0)
-        return last > self._turns[worker] or worker in self._transcript.ended or self._cut_off
+        return last > self._turns[worker] or worker in self._transcript.ended
 
     def _next(self, worker: int) -> _NextStep:
         asked, reports, first = (

@@ -13,12 +13,12 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from simdist.network import Star
 from simdist.network.bottleneck_links import list_main_rates, scale_rates
-from simdist.runs.estimate.retiming import RecordedSteps, change_network, retime_step
+from simdist.runs.estimate.retiming import RecordedPlan, change_network, retime_step
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.link_rates import UNLIMITED_SPEED, UNLIMITED_WINDOW, get_other_rate_settings
 from simdist.timing.shared_results import SharedResults
@@ -39,11 +39,14 @@ _MAX_RATES, _MIN_SAVING = 4, 1e-3
 _NAME_TAIL = re.compile(r"(?<=\.)\d+(\..*)?$|:.*$")
 
 
-class TimedSteps(RecordedSteps, Protocol):
+class TimedSteps(RecordedPlan, Protocol):
     """The parts of a :class:`simdist.runs.estimate.core.RunEstimate` from which its bottleneck is found."""
 
     @property
     def scenario(self) -> Scenario: ...
+
+    @property
+    def steps(self) -> int: ...
 
     @property
     def ledger(self) -> Ledger: ...
@@ -112,20 +115,20 @@ def find_bottleneck(plan: TimedSteps, shared: SharedResults | None = None) -> Bo
 
     topology = plan.scenario.network
     rates = {"bandwidth": topology.bandwidth, **get_other_rate_settings(topology)}
-    for key, entries in rates.items():
-        if isinstance(entries, tuple):  # one rate per site
-            rates[key] = min((rate for rate in entries if isinstance(rate, float)), default=None)
+    for key, by_site in rates.items():
+        if isinstance(by_site, tuple):
+            rates[key] = min((rate for rate in by_site if isinstance(rate, float)), default=None)
     # ``upload`` belongs to the links of ``bandwidth``, and ``speed`` selects all links, such as those of a file.
     keys = [key for key, rate in rates.items() if isinstance(rate, float) and key not in topology.bandwidth_overrides]
     network = topology.network(plan.scenario.workers)
+    entries = plan.ledger.count_entries()
+    group_tensors = cache(partial(_group_tensors, largest_parameters=plan.largest_parameters))
 
     @cache
     def count(key: str) -> Counter[tuple[str, str, str]]:
         links, sizes = build_link_traffic(plan.scenario, network, key), Counter[tuple[str, str, str]]()
-        _, entries, rows = plan.ledger.index_rows()
-        for index, repeats in Counter(rows).items():
-            entry = entries[index]
-            tensors = _group_tensors(entry.tensor, plan.largest_parameters)
+        for entry, repeats in entries:
+            tensors = group_tensors(entry.tensor)
             sizes[tensors, entry.purpose, entry.axis] += repeats * links.count(entry)
         return +sizes
 
@@ -142,11 +145,11 @@ def find_bottleneck(plan: TimedSteps, shared: SharedResults | None = None) -> Bo
     sizes = count(link) if link else Counter()
     total = sum(sizes.values())
     parts = [(group, size) for group, size in sizes.most_common(3) if size >= MIN_TRAFFIC_FRACTION * total]
-    traffic = tuple(Traffic(*group, size / len(plan.ops)) for group, size in parts or sizes.most_common(1))
+    traffic = tuple(Traffic(*group, size / plan.steps) for group, size in parts or sizes.most_common(1))
     rate = None
     if link == "bandwidth" and any(getattr(topology, key, None) for key in topology.bandwidth_overrides):
         link, rate = _find_limiting_rate(plan, retime if limit == "bandwidth" else None)
-    return Bottleneck(limit, link, total / len(plan.ops), traffic, rate)
+    return Bottleneck(limit, link, total / plan.steps, traffic, rate)
 
 
 def _find_limiting_rate(plan: TimedSteps, retime: Callable[[Scenario], float] | None) -> tuple[str, float | None]:
@@ -173,6 +176,14 @@ def _find_limit(
     scenario, step, exposed = plan.scenario, plan.step_seconds, plan.split["exposed_comm_seconds"]
     if exposed <= MIN_EXPOSED_FRACTION * step:
         return "compute", None
+
+    @cache
+    def retime_instantly() -> float:
+        return retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}))
+
+    # If a pipeline's bubbles are most of the exposed time, no change of the network can save as much.
+    if scenario.mesh.stages > 1 and retime_instantly() - plan.split["compute_seconds"] > exposed / 2:
+        return "waiting", None
     savings: dict[tuple[Limit, str | None], float] = {}
     for key in list_links():
         faster = change_network(scenario, **scale_rates(scenario.network, key, UNLIMITED_SPEED))
@@ -180,7 +191,7 @@ def _find_limit(
         if savings["bandwidth", key] >= exposed / 2:
             return "bandwidth", key
     unlimited = change_network(scenario, window=UNLIMITED_WINDOW)
-    instant = retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}))
+    instant = retime_instantly()
     savings["window", None] = step - retime(unlimited)
     unthrottled = retime(change_network(unlimited, speed=UNLIMITED_SPEED))
     # Link rates and the window hide each other if they are close, so the tightest is credited with their joint saving.

@@ -13,8 +13,9 @@ Allocator fragmentation, kernel workspaces, and memory used by NCCL and the driv
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import torch
@@ -25,6 +26,7 @@ from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
 from simdist.runs.estimate.memory_fields import summarize_memory
 from simdist.runs.estimate.stage_memory import track_stage_memory
+from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.roofline import OPTIMIZER
@@ -50,6 +52,50 @@ PEAK_COMPONENT_LABELS = {
 CHECKPOINTING_MODES: tuple[Checkpointing, ...] = get_args(Checkpointing)
 
 
+class SnapshotsByMode(Mapping[Checkpointing, Sequence[MemorySnapshot]]):
+    """The memory snapshots of a step under each checkpointing mode, which are computed when they are first read.
+
+    Args:
+        measure: returns the model's footprints under a mode, or None if it does not support the mode.
+        track: returns the snapshots, given the footprints and whether to leave out repeated micro-batches.
+        chosen: the run's own mode, which is always present.
+    """
+
+    def __init__(
+        self,
+        measure: Callable[[Checkpointing], Sequence[Footprint] | None],
+        track: Callable[[Sequence[Footprint] | None, bool], Sequence[MemorySnapshot]],
+        chosen: Checkpointing,
+    ) -> None:
+        self._measure = measure
+        self._track = track
+        self._chosen = chosen
+        self._known: dict[tuple[Checkpointing, bool], Sequence[MemorySnapshot]] = {}
+
+    def list_snapshots(self, mode: Checkpointing, skips_repeats: bool) -> Sequence[MemorySnapshot]:
+        """Return a mode's snapshots. Those that ``skips_repeats`` leaves out raise no peak."""
+        if mode not in self:
+            raise KeyError(mode)
+        if (mode, skips_repeats) not in self._known:
+            self._known[mode, skips_repeats] = self._track(self._measure(mode), skips_repeats)
+        return self._known[mode, skips_repeats]
+
+    def __getitem__(self, mode: Checkpointing) -> Sequence[MemorySnapshot]:
+        return self.list_snapshots(mode, skips_repeats=False)
+
+    def __contains__(self, mode: Any) -> bool:
+        return mode == self._chosen or (mode in CHECKPOINTING_MODES and self._measure(mode) is not None)
+
+    def __iter__(self) -> Iterator[Checkpointing]:
+        return filter(self.__contains__, CHECKPOINTING_MODES)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
 @dataclass(frozen=True)
 class PeakMemory:
     """Memory estimate for one worker, in bytes.
@@ -70,7 +116,7 @@ class PeakMemory:
 
     def peak(self, way: Checkpointing | None = None) -> MemorySnapshot:
         """Return the snapshot with the highest memory use in a step."""
-        return max(self.moments[way or self.chosen], key=lambda moment: moment.total)
+        return max(self._list_distinct(way), key=lambda moment: moment.total)
 
     def in_use(self, way: Checkpointing | None = None) -> float:
         """Return the bytes allocated at the peak."""
@@ -78,9 +124,13 @@ class PeakMemory:
 
     def reserved(self, way: Checkpointing | None = None) -> float:
         """Return the bytes reserved by the caching allocator, summing the peak of each stream's pool."""
-        moments = self.moments[way or self.chosen]
-        pools = zip(*(moment.pools for moment in moments), strict=True)
+        pools = zip(*(moment.pools for moment in self._list_distinct(way)), strict=True)
         return sum(self.held.values()) + sum(float(max(pool)) for pool in pools)
+
+    def _list_distinct(self, way: Checkpointing | None) -> Sequence[MemorySnapshot]:
+        if isinstance(self.moments, SnapshotsByMode):
+            return self.moments.list_snapshots(way or self.chosen, skips_repeats=True)
+        return self.moments[way or self.chosen]
 
     def fits(self, way: Checkpointing | None = None) -> bool:
         """Return whether the reserved memory is within the device's, or the device's is unknown."""
@@ -96,7 +146,7 @@ class PeakMemory:
             return f"fits{unknown}"
         if self.reserved() <= self.device:
             return f"fits with little to spare{unknown}"
-        more = [way for way in CHECKPOINTING_MODES[CHECKPOINTING_MODES.index(self.chosen) + 1 :] if way in self.moments]
+        more = filter(self.moments.__contains__, CHECKPOINTING_MODES[CHECKPOINTING_MODES.index(self.chosen) + 1 :])
         way = next((way for way in more if self.known and SAFETY_MARGIN * self.reserved(way) <= self.device), None)
         if way is not None:
             return f"fits with activation_checkpointing: {way}"
@@ -105,8 +155,9 @@ class PeakMemory:
     def to_dict(self) -> dict[str, Any]:
         """Return the components, totals and verdict for ``plan.json``."""
         peak = self.peak()
+        moments = {way: self._list_distinct(way) for way in self.moments}
         return {
-            **summarize_memory(sum(self.held.values()), self.moments, self.known),
+            **summarize_memory(sum(self.held.values()), moments, self.known),
             **{f"{kind}_bytes": size for kind, size in self.held.items()},
             "peak": {"in": peak.what, "of": peak.unit, **{f"{kind}_bytes": size for kind, size in peak.parts.items()}},
             "activations_known": self.known,
@@ -138,25 +189,19 @@ def estimate_memory(
     """
     working = resolve_compute_dtype(scenario)
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
-    moments, known = dict[Checkpointing, Sequence[MemorySnapshot]](), True
-    for mode in CHECKPOINTING_MODES:
-        footprints = measure(working, mode)
-        if footprints is None and mode != scenario.activation_checkpointing:
-            continue
-        known = known and footprints is not None
-        residence = MemoryTracker(
-            layout,
-            footprints,
-            widths,
-            ahead=scenario.overlap.gathered_ahead,
-            micros=scenario.accumulate,
-            reduces_last=scenario.accumulate_sync == "last",
-            update=_peak_optimizer_bytes(ops),
-        )
-        moments[mode] = residence.snapshots()
-    return PeakMemory(
-        dict(held), moments, scenario.activation_checkpointing, scenario.compute.smallest.memory_bytes, known
-    )
+    footprints = cache(partial(measure, working))
+    chosen = scenario.activation_checkpointing
+    ahead = scenario.overlap.gathered_ahead
+    reduces_last = scenario.accumulate_sync == "last"
+    update = _peak_optimizer_bytes(ops)
+
+    def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
+        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update)
+        return tracker.snapshots(skips_repeats)
+
+    moments = SnapshotsByMode(footprints, track, chosen)
+    known = footprints(chosen) is not None
+    return PeakMemory(dict(held), moments, chosen, scenario.compute.smallest.memory_bytes, known)
 
 
 def estimate_stage_memory(
@@ -170,17 +215,20 @@ def estimate_stage_memory(
     working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
-    footprints = {mode: measure(working, mode) for mode in CHECKPOINTING_MODES}
-    modes = [mode for mode in CHECKPOINTING_MODES if footprints[mode] is not None or mode == chosen]
+    footprints = cache(partial(measure, working))
+    ahead = scenario.overlap.gathered_ahead
+
+    def track(stage: Job, own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
+        return track_stage_memory(stage, own, widths, ahead, update)  # which tracks only two micro-batches
+
     estimates, groups = [], scenario.compute.list_worker_groups()
     for index, first in enumerate(mesh.group("stages", 0)):
-        stage, ahead = job.restrict_to_stage(index), scenario.overlap.gathered_ahead
-        moments = {mode: track_stage_memory(stage, footprints[mode], widths, ahead, update) for mode in modes}
+        moments = SnapshotsByMode(footprints, partial(track, job.restrict_to_stage(index)), chosen)
         workers = mesh.group("stage_workers", first)
         most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
         own = tuple(groups[worker] for worker in workers) if groups else ()
         device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
-        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints[chosen])))
+        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints(chosen))))
     return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
 
 
@@ -209,11 +257,10 @@ def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
 
 def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
     """Return the most bytes that the optimizer sends in one batch of collectives issued together."""
-    waves = (wave for step in ops for wave in step)
     return max(
         (
             sum(float(op.payload_bytes) for op in wave if isinstance(op, CollectiveOp) and op.purpose == OPTIMIZER)
-            for wave in waves
+            for wave, _ in count_waves(ops)
         ),
         default=0.0,
     )

@@ -2,15 +2,17 @@
 
 Smaller micro-batches and activation checkpointing come first. They leave a worker's state unchanged, so their memory
 is estimated without another dry run. If they do not suffice, replicas are merged into more shards or more stages.
+Only the layouts that fit are timed.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from simdist.communication.descriptors import StepOps
 from simdist.errors import InputError
 from simdist.runs.estimate.batch_split import keep_global_batch
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, build_planned_job, plan
@@ -49,6 +51,16 @@ class MemoryFit(NamedTuple):
         }
 
 
+class _Probe(NamedTuple):
+    """What the search needs of a layout's dry run, and its estimate if it has been timed already."""
+
+    scenario: Scenario
+    memory: PeakMemory
+    held: Sequence[Mapping[str, float]]
+    ops: Sequence[StepOps]
+    plan: RunEstimate | None = None
+
+
 def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
     if estimate.memory.fits():
@@ -62,7 +74,8 @@ def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     factors = [n for n in factors if state / n < (estimate.memory.device or 0.0) or n == factors[-1]]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # these would concern settings that the user did not give
-        found = [_describe_plan({}, estimate), *_vary_passes(scenario, {}, estimate, simulators)]
+        probe = _Probe(scenario, estimate.memory, estimate.held, estimate.ops, estimate)
+        found = [_describe_plan({}, estimate), *_vary_passes(scenario, {}, probe, simulators)]
         for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
             if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
                 found += _merge_replicas(scenario, axis, factors, simulators)
@@ -91,15 +104,22 @@ def _merge_replicas(scenario: Scenario, axis: str, factors: list[int], simulator
         sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
         with suppress(InputError):  # the model or method does not support this mesh
             settings = keep_global_batch(scenario, sizes)
-            probe = plan(override(scenario, {**settings, "steps": 1}), simulators)
+            probe = _probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
             found += _vary_passes(scenario, settings, probe, simulators)
         if any(fit.plan for fit in found):
             break
     return found
 
 
+def _probe_memory(scenario: Scenario, simulators: SimulatorCache) -> _Probe:
+    task = simulators.get_task(scenario)
+    job, (recording, held, _) = simulators.record(scenario, task)
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, recording.busiest_ops)
+    return _Probe(scenario, memory, held, recording.busiest_ops)
+
+
 def _vary_passes(
-    scenario: Scenario, mesh: dict[str, Any], probe: RunEstimate, simulators: SimulatorCache
+    scenario: Scenario, mesh: dict[str, Any], probe: _Probe, simulators: SimulatorCache
 ) -> Iterator[MemoryFit]:
     """Yield layouts on the mesh of ``probe``, except those that are more restrictive than one that fits."""
     chosen = CHECKPOINTING_MODES.index(scenario.activation_checkpointing)
@@ -117,9 +137,9 @@ def _vary_passes(
                     yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
                     continue
                 changed = change_plan(scenario, settings)
-                yield (
-                    fit := _describe_plan(settings, probe if changed == probe.scenario else plan(changed, simulators))
-                )
+                known = probe.plan if changed == probe.scenario else None
+                fit = _describe_plan(settings, known or plan(changed, simulators))
+                yield fit
                 if fit.plan:
                     fitting.append((index, reduces_each))
                     break
@@ -145,7 +165,7 @@ def _list_batchings(scenario: Scenario) -> Iterator[dict[str, Any]]:
         size = next((smaller for smaller in range(size // 2, 0, -1) if batch % smaller == 0), 0)
 
 
-def _estimate_memory(probe: RunEstimate, batching: dict[str, Any], simulators: SimulatorCache) -> PeakMemory:
+def _estimate_memory(probe: _Probe, batching: dict[str, Any], simulators: SimulatorCache) -> PeakMemory:
     scenario = override(probe.scenario, batching)
     task = simulators.get_task(scenario)
     job = build_planned_job(scenario, task, network_built=True)

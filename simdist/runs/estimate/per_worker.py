@@ -1,112 +1,105 @@
-"""Step estimates for runs whose workers issue different operations, such as gossip."""
+"""The dry run of a plan whose workers issue different operations, such as gossip or a pipeline."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any
+from array import array
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps, split_wave_stages
-from simdist.communication.ledger import Ledger
-from simdist.engines.event.dry_run import EventDryRun
-from simdist.engines.event.step_replay import StepReplay
+from simdist.communication.descriptors import ReceiveOp, SendOp
+from simdist.communication.event_log import EventLog
+from simdist.engines.event.dry_run import EventDryRun, UnequalMessagesError
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
-from simdist.program.mesh import parse_axis
-from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.program.mesh_shape import MeshShape
 from simdist.runs.builders import build_script, build_wiring
-from simdist.runs.estimate.steps import (
-    OpSpan,
-    StepEstimates,
-    StepSeconds,
-    find_passes,
-    split_phases,
-    translate_meta_errors,
-)
-from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.timing_builders import build_link_traffic, build_step_simulator, build_timeline
-from simdist.timing.event.types import Event
+from simdist.runs.estimate.steps import StepEstimates, translate_meta_errors
+from simdist.runs.replay.events import EventSteps
+from simdist.timing.event.types import Op
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.schedules import Job
 
 
-class _WorkerAccounting(StepAccounting):
-    """An event-loop listener that records transfers and step times, plus one selected worker's operations by step."""
-
-    def follow(self, worker: int) -> None:
-        self._followed = worker
-        self.waves: dict[int, StepOps] = defaultdict(tuple)
-        self.spans: dict[int, list[OpSpan]] = defaultdict(list)
-        #: Start time of each of the worker's steps, followed by the end time of the last.
-        self.starts = [0.0]
-
-    def on_trace_complete(self, seconds: float) -> None:
-        """Keep the events of computations, from which every step's phases are derived."""
-
-    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None:
-        super().on_requests(worker, step, ops)
-        if worker == self._followed:
-            self.waves[step] += split_wave_stages(ops)
-
-    def on_completed(self, event: Event, step: int) -> None:
-        super().on_completed(event, step)
-        start = self.starts[-1]
-        for place in event.places:
-            if place.worker == self._followed and isinstance(event.op, CollectiveOp | ComputeOp):
-                self.spans[len(self.starts)].append(
-                    OpSpan(place.wave, event.op, event.start - start, event.end - start)
-                )
-
-    def on_report(self, worker: int, report: tuple[int, dict[str, Any]]) -> None:
-        super().on_report(worker, report)
-        if worker == self._followed:
-            self.starts.append(self.timeline.clock(worker))
-
-
-def estimate_per_worker_steps(scenario: Scenario, job: Job) -> StepEstimates:
-    """Estimate the steps of a run whose workers issue different operations, by running every worker.
+def estimate_per_worker_steps(scenario: Scenario, job: Job, shortcuts: bool = True) -> StepEstimates:
+    """Record the steps of a run whose workers issue different operations, which must not depend on timing.
 
     Workers share the calls that are the same for all of them, such as the local training step.
-    The operations must not depend on timing.
+
+    Args:
+        shortcuts: whether equal blocks, micro-batches and pipelines are executed only once.
     """
-    mesh, seed, workers = scenario.mesh.shape, scenario.seed, range(scenario.workers)
-    PLANNED_WORKER_PASS_LIMIT.check(mesh.workers * scenario.steps * scenario.accumulate, "mesh, steps")
-    timeline, pricer = build_timeline(scenario), build_step_simulator(scenario)
-    ledger, rows = Ledger(mesh, pricer.plans), list[tuple[int, dict[str, Any]]]()
-    accounting = _WorkerAccounting(ledger, timeline, mesh.workers, lambda sent, row: rows.append((sent, row)))
-
-    def step_kind(step: int) -> Hashable:
-        return scenario.schedule.kind(step), job.updates_average(step), job.measures(step)
-
-    dry_run = EventDryRun(build_script(scenario, job), mesh, build_wiring(scenario), seed, step_kind)
+    PLANNED_WORKER_PASS_LIMIT.check(scenario.workers * scenario.steps * scenario.accumulate, "mesh, steps")
     with translate_meta_errors(scenario):
-        held, recording = dry_run.run(), dry_run.log
-    flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in recording.waves]
-    busiest = max(workers, key=lambda worker: sum(map(flops.__getitem__, recording.wave_indices[worker])))
-    accounting.follow(busiest)
-    StepReplay(timeline, accounting, recording).run(complete=True)
-    accounting.finish(None)
-    accounting.starts += [accounting.starts[-1]] * len(rows)  # the selected worker may have finished before the others
-    ops, times = [], []
-    for step, (sent, row) in enumerate(rows, 1):
-        spans = accounting.spans[step]
-        spans.sort(key=lambda span: span.wave)
-        fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
-        phases = split_phases(spans, accounting.starts[step] - accounting.starts[step - 1])
-        axes = Counter(parse_axis(axis)[0] for axis, *_ in fused)
-        times.append(
-            StepSeconds(**{name: row[name] for name in TIME_COLUMNS}, phases=phases, collectives=axes, sent=sent)
-        )
-        ops.append(accounting.waves[step])
+        found = _run_with_shortcuts(scenario, job) if shortcuts else None
+        log, held = found or _run_workers(scenario, job, shortcuts=False)
+    recording = EventSteps(log)
     means, own = (
         ("bytes and utilization", "phases and FLOPs") if job.stages else ("bytes", "phases, FLOPs and utilization")
     )
     note = (
-        f"workers differ: {means} are the mean over workers; {own} are for worker {busiest}, "
+        f"workers differ: {means} are the mean over workers; {own} are for worker {recording.busiest}, "
         "which computes the most; memory is the maximum over workers, excluding messages in flight"
     )
-    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return StepEstimates(
-        recording, ops, times, ledger, find_passes(accounting.spans[1]), held, slow_link_bytes, (note,)
-    )
+    return StepEstimates(recording, held, (note,))
+
+
+def _run_workers(
+    scenario: Scenario, job: Job, shortcuts: bool, workers: Sequence[int] | None = None
+) -> tuple[EventLog, list[Mapping[str, float]]]:
+    """Return the log of ``workers``, by default of all, and the bytes that each holds."""
+
+    def step_kind(step: int) -> Hashable:
+        return scenario.schedule.kind(step), job.updates_average(step), job.measures(step)
+
+    script = build_script(scenario, job)
+    wiring = build_wiring(scenario)
+    dry_run = EventDryRun(script, scenario.mesh.shape, wiring, scenario.seed, step_kind, shortcuts, workers)
+    return dry_run.log, list(dry_run.run())
+
+
+def _run_with_shortcuts(scenario: Scenario, job: Job) -> tuple[EventLog, list[Mapping[str, float]]] | None:
+    """Like :func:`_run_workers`, but return None if the shortcuts turn out not to apply."""
+    mesh = scenario.mesh.shape
+    with suppress(UnequalMessagesError):
+        # Under such a schedule, one worker of a stage represents the others, as it does all workers in lockstep.
+        if scenario.schedule.uniform and 1 < mesh.stages < mesh.workers and job.task.scale_costs is None:
+            first = mesh.group("stages", 0)
+            log, held = _run_workers(scenario, job, True, first)
+            if _is_self_contained(log, first):
+                _copy_first_pipeline(log, mesh)
+                return log, [held[mesh.place("stages", worker)] for worker in range(mesh.workers)]
+        return _run_workers(scenario, job, shortcuts=True)
+    return None
+
+
+def _is_self_contained(log: EventLog, workers: Sequence[int]) -> bool:
+    """Return whether ``workers`` have finished, and exchanged messages only with each other."""
+    receivers = {op.to for wave in log.waves for op in wave if isinstance(op, SendOp)}
+    return receivers <= log.ended == set(workers)
+
+
+def _copy_first_pipeline(log: EventLog, mesh: MeshShape) -> None:
+    """Give the workers of every other pipeline the log of the first one, with their own peers."""
+    first, *others = mesh.list_groups("stages")
+    waves = list(log.waves)
+    messages = [index for index, wave in enumerate(waves) if any(isinstance(op, SendOp | ReceiveOp) for op in wave)]
+    for pipeline in others:
+        peers = dict(zip(first, pipeline, strict=True))
+        indices = list(range(len(waves)))
+        for index in messages:
+            indices[index] = log.intern_wave(tuple(_replace_peer(op, peers) for op in waves[index]))
+        for model, worker in peers.items():
+            log.wave_indices[worker] = array("q", map(indices.__getitem__, log.wave_indices[model]))
+            log.reports[worker] = dict(log.reports[model])
+            log.ended.add(worker)
+
+
+def _replace_peer(op: Op, peers: Mapping[int, int]) -> Op:
+    if isinstance(op, SendOp):
+        return replace(op, to=peers[op.to])
+    if isinstance(op, ReceiveOp) and op.source is not None:
+        return replace(op, source=peers[op.source])
+    return op

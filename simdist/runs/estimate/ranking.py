@@ -22,6 +22,7 @@ from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
+from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.scenario import Scenario
 from simdist.timing.shared_results import SharedResults
 
@@ -237,12 +238,14 @@ def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[flo
     scenario, useful = estimate.scenario, estimate.utilisation * estimate.step_seconds
     rate, _ = find_slow_link(scenario)
 
-    def estimate_seconds(factor: float) -> float:
-        if factor == 1 or (estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links):
-            return estimate.step_seconds
+    if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
+        return {rate * factor: useful / estimate.step_seconds for factor in CURVE_FACTORS}
+
+    def simulate(factor: float) -> float:
         return retime_step(estimate, scale_slow_links(scenario, factor), shared)
 
-    return {rate * factor: useful / estimate_seconds(factor) for factor in CURVE_FACTORS}
+    seconds = BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
+    return {rate * factor: useful / seconds[factor] for factor in CURVE_FACTORS}
 
 
 def _find_target_setting(
@@ -271,7 +274,7 @@ def _find_target_setting(
         local = estimate_seconds(n + 1) - estimate_seconds(n)
         overhead = estimate_seconds(n) - n * local
     else:
-        ends = [0.0, *(times.simulated_seconds for times in estimate.times)]
+        ends = [0.0, *estimate._columns["simulated_seconds"]]
         local = min(end - start for start, end in pairwise(ends))
         overhead = ends[-1] - estimate.steps * local
     if useful / target <= local:

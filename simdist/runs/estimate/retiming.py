@@ -5,31 +5,22 @@ from __future__ import annotations
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Protocol
 
-from simdist.communication.event_log import EventLog
 from simdist.network.bottleneck_links import scale_rates
 from simdist.network.builtin_topologies.sites import Sites
-from simdist.runs.retime.event_step_times import EventStepTimes
-from simdist.runs.timing_builders import build_step_simulator
-from simdist.timing.lockstep_clock import LockstepClock
+from simdist.runs.replay.core import replay
 from simdist.timing.shared_results import SharedResults
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from simdist.communication.descriptors import StepOps
     from simdist.network import Topology
-    from simdist.results.io.operation_log import Recording
+    from simdist.runs.replay.recording import RecordedSteps
     from simdist.scenario import Scenario
 
 
-class RecordedSteps(Protocol):
-    """The operations of an estimate: those of all workers, and one worker's by step."""
+class RecordedPlan(Protocol):
+    """The part of an estimate that a replay needs."""
 
     @property
-    def recording(self) -> Recording: ...
-
-    @property
-    def ops(self) -> Sequence[StepOps]: ...
+    def _recorded(self) -> RecordedSteps: ...
 
 
 def change_network(scenario: Scenario, **changes: Any) -> Scenario:
@@ -64,13 +55,10 @@ def scale_slow_links(scenario: Scenario, factor: float) -> Scenario:
     return change_network(scenario, **scale_rates(scenario.network, key, factor))
 
 
-def retime_step(plan: RecordedSteps, scenario: Scenario, shared: SharedResults | None = None) -> float:
+def retime_step(plan: RecordedPlan, scenario: Scenario, shared: SharedResults | None = None) -> float:
     """Return the mean seconds per step of ``plan``'s operations under the timing settings of ``scenario``.
 
     Args:
         shared: results from networks that differ from this one only in their link rates.
     """
-    if isinstance(plan.recording, EventLog):
-        return EventStepTimes(plan.recording, len(plan.ops), exact=True).step_seconds(scenario)
-    clock = LockstepClock(build_step_simulator(scenario, shared=shared))
-    return [clock.advance(ops).simulated_seconds for ops in plan.ops][-1] / len(plan.ops)
+    return replay(plan._recorded, scenario, shortcuts=True, shared=shared).step_seconds

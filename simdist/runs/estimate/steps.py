@@ -1,13 +1,13 @@
-"""Step estimates from running worker programs on meta tensors against the simulated clock.
+"""The dry run of a plan in which all workers issue the same operations, and the phases of a planned step.
 
-If all workers issue the same operations (a *uniform* schedule), one worker represents them all. Otherwise, see
-:mod:`simdist.runs.estimate.per_worker`. A *wave* is a batch of operations that a worker requests together.
+One worker then represents them all. Otherwise, see :mod:`simdist.runs.estimate.per_worker`. A *wave* is a batch of
+operations that a worker requests together.
 """
 
 from __future__ import annotations
 
 import traceback
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,37 +17,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor
 
 from simdist.communication.descriptors import StepOps
-from simdist.communication.ledger import Ledger
 from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.engines.variable_length import support_variable_length
 from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD
-from simdist.results.io.operation_log import ProgramFile, Recording
-from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_program, build_wiring
-from simdist.runs.timing_builders import build_link_traffic, build_step_simulator
+from simdist.runs.replay.lockstep import LockstepSteps
+from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay
 from simdist.schedules.schedule import schedules
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
-from simdist.timing.event.types import Op
-from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
     from simdist.program.meta_shape_cache import MetaShapeCache
     from simdist.scenario import Scenario
     from simdist.schedules import Job
-    from simdist.timing.step_time import StepSimulator, StepTiming
 
 #: The phase of each kind of communication that belongs to a pass.
 _PHASE_OF_PURPOSE = {TENSOR_FORWARD: PASSES[0], TENSOR_BACKWARD: PASSES[1], "grad_reduce": PASSES[1]}
-
-
-class OpSpan(NamedTuple):
-    """The start and end of one operation, in seconds from the start of its step."""
-
-    wave: int
-    op: Op
-    begin: float
-    end: float
 
 
 @dataclass(frozen=True)
@@ -69,68 +55,26 @@ class StepSeconds:
 
 
 class StepEstimates(NamedTuple):
-    """The per-step results from which :class:`simdist.runs.estimate.core.RunEstimate` is built.
+    """The result of a dry run, which does not depend on the network.
 
     Attributes:
         held: bytes held after the last step, by category, for each worker or for one that stands for all.
     """
 
-    recording: Recording
-    ops: Sequence[StepOps]
-    times: Sequence[StepSeconds]
-    ledger: Ledger
-    passes: Sequence[tuple[float, float]]
+    recording: RecordedSteps
     held: Sequence[Mapping[str, float]]
-    bottleneck_bytes_per_step: float | None
     notes: tuple[str, ...] = ()
 
 
 def estimate_uniform_steps(
-    scenario: Scenario, job: Job, simulator: StepSimulator | None = None, shapes: MetaShapeCache | None = None
+    scenario: Scenario, job: Job, shapes: MetaShapeCache | None = None, shortcuts: bool = True
 ) -> StepEstimates:
-    """Estimate each step's bytes and time by running one worker, for runs where all workers do the same.
+    """Record each step's operations by running one worker, for runs where all workers do the same.
 
     Args:
-        simulator: the scenario's step-time model, if it has already been built.
         shapes: the shape computations of earlier dry runs.
+        shortcuts: whether equal blocks and micro-batches are executed only once.
     """
-    pricer = simulator or build_step_simulator(scenario)
-    ops, held = _record_steps(scenario, job, shapes)
-    # Keep only the chosen algorithms, so that the ledger does not keep the step-time model's large caches alive.
-    algorithms = {step_ops: pricer.plans(step_ops) for step_ops in {id(one): one for one in ops}.values()}
-    ledger, clock, times = Ledger(scenario.mesh.shape, algorithms.__getitem__), LockstepClock(pricer), []
-    recording, passes = ProgramFile(), list[tuple[float, float]]()
-    timing: StepTiming | None = None
-    for step, step_ops in enumerate(ops, 1):
-        step_times = clock.advance(step_ops)
-        if step_times.timing is not timing:  # consecutive steps usually share their timing
-            # The slowest worker's phases start when it has finished the previous step.
-            timing, lag = step_times.timing, max(timing.lag_after) if timing else 0.0
-            spans = [
-                OpSpan(w, op, *timing.waves[w][item]) for w, wave in enumerate(step_ops) for item, op in enumerate(wave)
-            ]
-            axes = Counter(
-                task.collective.axis for task in timing.graph.tasks if task.collective and not task.is_diagnostic
-            )
-            phases, passes = split_phases(spans, timing.duration, lag), passes or find_passes(spans)
-        seconds = {name: getattr(step_times, name) for name in TIME_COLUMNS}
-        times.append(StepSeconds(**seconds, phases=phases, collectives=axes, sent=ledger.step_bytes(step_ops)))
-        ledger.add_step(step, step_ops, collective_times(step_ops, step_times))
-        recording.add(step_ops)
-    slow_link_bytes = build_link_traffic(scenario, pricer.network).count_per_step(ledger.count_transfers(), len(ops))
-    return StepEstimates(recording, ops, times, ledger, passes, [held], slow_link_bytes)
-
-
-def simulate_uniform_seconds(scenario: Scenario, job: Job, simulator: StepSimulator, shapes: MetaShapeCache) -> float:
-    """Return the simulated duration of all steps, as in :func:`estimate_uniform_steps`, without counting bytes."""
-    clock, (ops, _) = LockstepClock(simulator), _record_steps(scenario, job, shapes)
-    return [clock.advance(step_ops).simulated_seconds for step_ops in ops][-1]
-
-
-def _record_steps(
-    scenario: Scenario, job: Job, shapes: MetaShapeCache | None = None
-) -> tuple[list[StepOps], dict[str, float]]:
-    """Return the operation descriptors of each step, and the bytes that a worker holds after the last step."""
     wiring = build_wiring(scenario)
     if job.task.tensor_split:
         program = build_program(scenario, job)
@@ -141,7 +85,7 @@ def _record_steps(
     with (
         translate_meta_errors(scenario),
         meta_random_mode(shapes) as watched,
-        make_meta_engine(program, mesh, wiring, seed) as engine,
+        make_meta_engine(program, mesh, wiring, seed, shortcuts) as engine,
     ):
         structure = _state_structure(engine.states)
         # Step kind -> an earlier step that can be reused: it kept the state's structure and read no tensor values.
@@ -168,7 +112,22 @@ def _record_steps(
             elif not watched.read:
                 reusable[kind] = step
         (state,) = engine.states
-        return ops, program.held(make_meta_worker(mesh, 0, seed), state)
+        return StepEstimates(LockstepSteps(ops), [program.held(make_meta_worker(mesh, 0, seed), state)])
+
+
+def list_step_seconds(replayed: Replay) -> list[StepSeconds]:
+    """Return the times, phases and bytes of each step of a replay."""
+    timelines = replayed.timelines
+    phases = {one: split_phases(one.spans, one.end, one.start) for one in set(timelines)}
+    return [
+        StepSeconds(
+            **{name: column[step] for name, column in replayed.columns.items()},
+            phases=phases[timeline],
+            collectives=timeline.collectives,
+            sent=sent,
+        )
+        for step, (timeline, sent) in enumerate(zip(timelines, replayed.list_sent(), strict=True))
+    ]
 
 
 def _state_structure(state: Any) -> Hashable:

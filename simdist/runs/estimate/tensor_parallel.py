@@ -11,6 +11,7 @@ from simdist.workloads.decoder import Decoder
 from simdist.workloads.equivalent_decoder import LLAMA_LIKE_TYPES, find_attention_window, find_equivalent_decoder
 from simdist.workloads.tensor_parallel_decoder import TensorParallelDecoder
 from simdist.workloads.transformers import Transformers
+from simdist.workloads.workload import Task
 
 
 def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
@@ -35,9 +36,6 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
             "sizes: llama3-8b with --set for workload.width, depth, heads, kv_heads, head_dim, hidden, vocabulary and "
             "tied. `simdist launch` runs any script that uses DTensor"
         )
-    if not scenario.lockstep:
-        passes = scenario.workers * scenario.steps * scenario.accumulate * workload.depth // mesh.stages
-        PLANNED_TENSOR_PASS_LIMIT.check(passes, "mesh, accumulate")
     loss_dtype = scenario.precision.output_dtype
     return TensorParallelDecoder(
         workload,
@@ -47,6 +45,13 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
         None if loss_dtype is None else torch_dtype(loss_dtype),
         find_attention_window(scenario.workload) if isinstance(scenario.workload, Transformers) else None,
     )
+
+
+def check_tensor_passes(scenario: Scenario, task: Task) -> None:
+    """Raise InputError if workers outside lockstep would pass through too many tensor-parallel blocks."""
+    if task.tensor_split is not None and not scenario.lockstep:
+        passes = scenario.workers * scenario.steps * scenario.accumulate * (len(task.units) - 1)
+        PLANNED_TENSOR_PASS_LIMIT.check(passes // scenario.mesh.stages, "mesh, accumulate")
 
 
 def list_tensor_parallel_notes(scenario: Scenario) -> Iterator[str]:

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
-from dataclasses import replace
 from functools import reduce
-from itertools import zip_longest
 
-from simdist.engines.event.step_replay import drop_diagnostics
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT, RECORDED_STEP_LIMIT
 from simdist.program.step_pattern import StepPattern
-from simdist.results.io.operation_log import ProgramFile, Recording
 from simdist.results.io.repetition import Repetition
 from simdist.runs.estimate.core import RunEstimate, build_planned_job, plan_task
+from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
@@ -45,15 +41,14 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
         # Evaluation and diagnostics take no simulated time, but have periods of their own.
         shortened = override(scenario, {"steps": steps, "evaluation.every": 0, "diagnostics.every": 0})
         estimate = plan_task(shortened, task)
-        keys = _identify_steps(estimate.recording)[repetition.after : -1 - pattern.ending]
+        keys = estimate._recorded.identify_steps()[repetition.after : -1 - pattern.ending]
         if pattern.random or not repetition.added_steps or keys[: -repetition.period] == keys[repetition.period :]:
             break
         pattern = pattern._replace(random=True)
     # A schedule's remarks on what a plan covers do not hold for a sample.
     outdated = scenario.schedule.review_plan(job) if repetition.sampled else []
     notes = tuple(note for note in job.notes if note not in outdated)
-    recording = estimate.recording.ops() if isinstance(estimate.recording, ProgramFile) else estimate.recording
-    return replace(estimate, notes=notes), RepeatedSteps(recording, repetition)
+    return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate._recorded, repetition)
 
 
 def list_custom_methods(scenario: Scenario) -> list[str]:
@@ -88,15 +83,3 @@ def _choose_repetition(scenario: Scenario, pattern: StepPattern, checked: int) -
         period *= max(1, min(affordable, max(_SAMPLE_PERIODS, math.ceil(_SAMPLE_STEPS / period))))
     repeats = (scenario.steps - after - checked - 1 - pattern.ending) // period
     return Repetition(after, period, repeats, pattern.random) if repeats > 1 else Repetition()
-
-
-def _identify_steps(recording: Recording) -> Sequence[Hashable]:
-    """Return a key for each step that is equal for steps in which every worker issues the same operations."""
-    if isinstance(recording, ProgramFile):
-        return recording.steps
-    timed = list(map(drop_diagnostics, recording.waves))
-    workers = [
-        [tuple(wave for wave in waves if timed[wave]) for _, waves in recording.iter_steps(worker)]
-        for worker in range(len(recording.wave_indices))
-    ]
-    return list(zip_longest(*workers))

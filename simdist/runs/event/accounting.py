@@ -176,6 +176,10 @@ class StepAccounting(EventAccounting):
     def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
         self._transfers.append((step, event, entry))
         self._sent[step] += entry.sent_bytes_total
+        self.end_transfer(event, step)
+
+    def end_transfer(self, event: Event, step: int) -> None:
+        """Add the rows of the steps that waited only for this event."""
         if event.detached or isinstance(event.op, SendOp):
             self._in_flight[step] -= 1
             self._end_steps()

@@ -11,18 +11,16 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, WaveOps
-from simdist.communication.event_log import EventLog, StepMetrics
-from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
+from simdist.communication.event_log import EventLog
+from simdist.engines.event.step_replay import drop_diagnostics
 from simdist.errors import InputError
-from simdist.runs.timing_builders import build_timeline
+from simdist.runs.replay.core import RoutingCache, replay
+from simdist.runs.replay.events import EventSteps
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.useful_work import useful_seconds
-from simdist.timing.event.clock import EventClock
-from simdist.timing.event.types import Event
 from simdist.timing.periods import find_period
 
 #: Size of the simulated part of a long run, in worker steps plus communication requests. A bandwidth search simulates
@@ -44,7 +42,9 @@ class EventStepTimes:
     """
 
     def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1, launched: bool = False) -> None:
-        self._log = log
+        self._recording = EventSteps(log)
+        self._cache = RoutingCache()
+        self._is_cut_off = len(log.ended) < len(log.wave_indices)
         self._steps = steps
         self._waves = list(map(drop_diagnostics, log.waves))
         #: The wave indices of each step and worker.
@@ -123,52 +123,18 @@ class EventStepTimes:
 
     def step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean simulated seconds per step under the given timing settings."""
-        timeline = build_timeline(conditions)
-        timeline.report_computation_until = 0.0
-        ends = _StepEnds(timeline, conditions.workers, self.simulated_steps)
-        replay = StepReplay(timeline, ends, self._log)
-        while ends.unfinished and replay.turn():
-            pass
-        if ends.unfinished:  # The log of a stopped run ends in the middle of a step.
-            replay.run_incomplete_steps()
-        if ends.unfinished:
+        replayed = replay(
+            self._recording,
+            conditions,
+            shortcuts=True,
+            shared=self._cache.get(conditions),
+            last_step=self.simulated_steps,
+            is_cut_off=self._is_cut_off,
+        )
+        ends = [0.0, *replayed.columns["simulated_seconds"]]
+        if len(ends) <= self.simulated_steps:
             raise InputError(f"program.json is damaged: it has fewer than {self._steps} steps; run the scenario again")
-        return self._mean(max(ends.seconds[: self._warm_up + 1]), max(ends.seconds))
-
-
-class _StepEnds:
-    """A replay listener that records when the last worker finishes each of the first ``steps`` steps.
-
-    Attributes:
-        seconds: the times, indexed by step.
-        unfinished: the workers that have neither completed these steps nor exited.
-    """
-
-    def __init__(self, timeline: EventClock, workers: int, steps: int) -> None:
-        self._timeline = timeline
-        self._last_step = [0] * workers
-        self.seconds = [0.0] * (steps + 1)
-        self.unfinished = set(range(workers))
-
-    def on_requests(self, worker: int, step: int, ops: WaveOps) -> None: ...
-
-    def on_completed(self, event: Event, step: int) -> None: ...
-
-    def on_diagnostic(self, worker: int, step: int, row: dict[str, Any]) -> None: ...
-
-    def on_report(self, worker: int, report: StepMetrics) -> None:
-        self._last_step[worker] = report[0]
-        self._record(worker, report[0])
-
-    def on_worker_finished(self, worker: int) -> None:
-        self._record(worker, self._last_step[worker] + 1)
-        self.unfinished.discard(worker)
-
-    def _record(self, worker: int, step: int) -> None:
-        if step < len(self.seconds):
-            self.seconds[step] = max(self.seconds[step], self._timeline.clock(worker))
-        if step >= len(self.seconds) - 1:
-            self.unfinished.discard(worker)
+        return self._mean(ends[self._warm_up], ends[-1])
 
 
 def _count_amounts(wave: WaveOps) -> tuple[float, int]:

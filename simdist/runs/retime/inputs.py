@@ -20,6 +20,7 @@ from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
+from simdist.runs.replay.core import open_recording
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
@@ -113,11 +114,9 @@ def read_repeated_steps(run: Path, conditions: Conditions, summary: Mapping[str,
     Raises:
         InputError: if ``program.json`` is missing, corrupt, or inconsistent with the mesh or the summary.
     """
-    recording, repetition = read_recording(run, conditions), get_repetition(summary)
-    if isinstance(recording, EventLog):
-        recorded = max(len([*recording.iter_steps(worker)]) for worker in range(conditions.workers))
-    else:
-        recorded = len(recording)
+    recording = open_recording(read_recording(run, conditions))
+    repetition = get_repetition(summary)
+    recorded = recording.count_steps()
     if repetition.end > recorded or recorded + repetition.added_steps != summary.get("steps"):
         raise InputError(
             f"{run} is damaged: program.json has {recorded} steps, which do not give the {summary.get('steps')} steps "

@@ -6,30 +6,24 @@ therefore simulated until all workers and transfers advance by the same time in 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from simdist.communication.descriptors import StepOps
-from simdist.communication.event_log import EventLog, StepMetrics
-from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.engines.event.step_replay import StepReplay
+from simdist.results.io.operation_log import Recording
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.retimed_tables import LedgerTable, to_byte_counts
 from simdist.results.io.schemas import Column
-from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
-from simdist.runs.event.accounting import StepAccounting
-from simdist.runs.lockstep.trace_export import StepTracer
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.mesh_history import MeshTraffic
+from simdist.runs.replay.core import RoutingCache, open_recording, replay
+from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.runs.retime.replay_result import ReplayResult
-from simdist.runs.timing_builders import build_step_simulator, build_timeline, describe_routing
+from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.timing_config import HasTimingConfig
-from simdist.timing.event.types import Event
-from simdist.timing.lockstep_clock import LockstepClock, collective_times
-from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 
 #: Numbers of cycles after which the times may repeat. Each is a multiple of many smaller numbers.
@@ -42,20 +36,13 @@ _TOLERANCE = 1e-10
 _MAX_TRACED_OPERATIONS = 3000
 
 
-class _Simulation(NamedTuple):
-    """The time columns of some steps, and when each worker and the last transfer end them: [steps, workers + 1]."""
-
-    columns: dict[str, Column]
-    ends: Column
-
-
 class RepeatedSteps:
     """A run that is given by a recording and the repetition of some of its steps."""
 
-    def __init__(self, recording: Sequence[StepOps] | EventLog, repetition: Repetition) -> None:
-        self.recording = recording
+    def __init__(self, recording: RecordedSteps | Recording | Sequence[StepOps], repetition: Repetition) -> None:
+        self.recording = recording if isinstance(recording, RecordedSteps) else open_recording(recording)
         self.repetition = repetition
-        self._shared: tuple[object, SharedResults] = None, SharedResults()
+        self._cache = RoutingCache()
 
     def simulate_times(self, conditions: HasTimingConfig) -> tuple[dict[str, Column], int | None]:
         """Return the time columns of all steps, and the number of steps that they are estimated from, if not exact."""
@@ -63,16 +50,20 @@ class RepeatedSteps:
 
     def estimate_step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean seconds per step from the recorded steps alone, for searches over many networks."""
-        ends = self._simulate(conditions, self._build_simulator(conditions), 1).columns["simulated_seconds"]
+        replayed = replay(self.recording, conditions, shortcuts=True, shared=self._cache.get(conditions))
+        ends = replayed.columns["simulated_seconds"]
         weights = [self.repetition.count_occurrences(step) for step in range(1, len(ends) + 1)]
         return float(np.average(np.diff(ends, prepend=0.0), weights=weights))
 
     def replay(self, conditions: HasTimingConfig, traced: bool) -> ReplayResult:
         """Return the bytes and times of all steps. The ledger lists each transfer of the cycle once."""
-        simulator, repetition = self._build_simulator(conditions), self.repetition
-        ledger = Ledger(conditions.mesh.shape, simulator.plans)
-        trace = PerfettoTrace(conditions.workers) if traced and self._is_traceable(conditions.workers) else None
-        recorded_ends = self._simulate(conditions, simulator, 1, ledger, trace).columns["simulated_seconds"]
+        simulator = self._build_simulator(conditions)
+        repetition = self.repetition
+        is_traceable = self.recording.count_first_operations() * conditions.workers <= _MAX_TRACED_OPERATIONS
+        trace = PerfettoTrace(conditions.workers) if traced and is_traceable else None
+        recorded = replay(self.recording, conditions, simulator=simulator, trace=trace)
+        ledger = recorded.ledger
+        recorded_ends = np.array(recorded.columns["simulated_seconds"])
         columns, sample = self._extend_times(conditions, simulator)
         table: dict[str, Any] = ledger.columns()
         steps, sent = np.array(table["step"], dtype=np.int64), np.zeros(len(recorded_ends), dtype=np.int64)
@@ -94,27 +85,20 @@ class RepeatedSteps:
             {"sent_bytes_total": total, "estimated_from_steps": sample},
         )
 
-    def _is_traceable(self, workers: int) -> bool:
-        log = self.recording
-        first = [log.waves[wave] for wave in next(log.iter_steps(0))[1]] if isinstance(log, EventLog) else log[0]
-        return sum(map(len, first)) * workers <= _MAX_TRACED_OPERATIONS
-
     def _build_simulator(self, conditions: HasTimingConfig) -> StepSimulator:
-        if (routing := describe_routing(conditions)) != self._shared[0]:
-            self._shared = routing, SharedResults()
-        return build_step_simulator(conditions, shared=self._shared[1])
+        return build_step_simulator(conditions, shared=self._cache.get(conditions))
 
     def _extend_times(
         self, conditions: HasTimingConfig, simulator: StepSimulator
     ) -> tuple[dict[str, Column], int | None]:
         times, rest = self._simulate_until_steady(conditions, simulator)
-        columns = {name: rest.expand(times.columns[name]) for name in STEP_TIME_COLUMNS}
-        columns["simulated_seconds"] = rest.expand_totals(times.columns["simulated_seconds"])
+        columns = {name: rest.expand(np.array(times.columns[name])) for name in STEP_TIME_COLUMNS}
+        columns["simulated_seconds"] = rest.expand_totals(np.array(times.columns["simulated_seconds"]))
         return columns, rest.period if rest.sampled else None
 
     def _simulate_until_steady(
         self, conditions: HasTimingConfig, simulator: StepSimulator
-    ) -> tuple[_Simulation, Repetition]:
+    ) -> tuple[Replay, Repetition]:
         """Return the times of a shortened run, and the repetition that extends them to the whole run."""
         after, period, repeats, sampled = self.repetition
         if sampled:  # the messages of two copies of a sample need not fit together
@@ -130,93 +114,14 @@ class RepeatedSteps:
             if skipped <= 0:
                 break
             times = self._simulate(conditions, simulator, 4 * count + left)
-            first, second = (times.ends[after + part * length : after + (part + 1) * length] for part in (1, 2))
+            ends = times.list_ends()
+            first, second = (ends[after + part * length : after + (part + 1) * length] for part in (1, 2))
             is_steady = simulator.is_stationary and np.ptp(second - first) <= _TOLERANCE * np.max(second - first)
             if is_steady or is_last:  # the second part's first step lasts from an end that was not compared
                 return times, Repetition(after + length + 1, 2 * length, 1 + skipped, not is_steady)
         return self._simulate(conditions, simulator, repeats), Repetition()
 
-    def _simulate(
-        self,
-        conditions: HasTimingConfig,
-        simulator: StepSimulator,
-        repeats: int,
-        ledger: Ledger | None = None,
-        trace: PerfettoTrace | None = None,
-    ) -> _Simulation:
-        """Simulate the run with the cycle ``repeats`` times, and fill ``ledger`` and ``trace`` if given."""
-        repetition = self.repetition._replace(repeats=repeats)
-        if not isinstance(self.recording, EventLog):
-            return _simulate_lockstep(self.recording, repetition, simulator, ledger, trace)
-        ledger = Ledger(conditions.mesh.shape, simulator.plans) if ledger is None else ledger
-        return _simulate_events(_expand_log(self.recording, repetition), conditions, ledger, trace)
-
-
-def _simulate_lockstep(
-    program: Sequence[StepOps],
-    repetition: Repetition,
-    simulator: StepSimulator,
-    ledger: Ledger | None,
-    trace: PerfettoTrace | None,
-) -> _Simulation:
-    clock, rows, ends = LockstepClock(simulator), [], []
-    tracer = None if trace is None else StepTracer(trace, simulator)
-    timing, offsets = None, np.zeros(0)
-    for step, ops in enumerate(repetition.expand_items(program), 1):
-        times = clock.advance(ops)
-        if times.timing is not timing:  # consecutive steps usually share their timing
-            timing = times.timing
-            offsets = np.array([*timing.finish, timing.end.max(initial=0.0)])
-        rows.append([getattr(times, name) for name in TIME_COLUMNS])
-        ends.append(times.start + offsets)
-        if ledger is not None:
-            ledger.add_step(step, ops, collective_times(ops, times))
-        if tracer is not None:
-            tracer.add(step, ops, times)
-    return _Simulation(dict(zip(TIME_COLUMNS, np.array(rows).T, strict=True)), np.array(ends))
-
-
-class _EndAccounting(StepAccounting):
-    """An event-loop listener that also records, by step, when each worker and the last transfer end."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.ends: dict[int, Column] = defaultdict(lambda: np.zeros(self.workers + 1))
-
-    def record_transfer(self, event: Event, step: int, entry: LedgerEntry) -> None:
-        super().record_transfer(event, step, entry)
-        self.ends[step][-1] = max(self.ends[step][-1], event.end)
-
-    def on_report(self, worker: int, report: StepMetrics) -> None:
-        super().on_report(worker, report)
-        ends = self.ends[report[0]]
-        ends[worker] = self.timeline.clock(worker)
-        ends[-1] = max(ends[-1], ends[worker])
-
-
-def _simulate_events(
-    log: EventLog, conditions: HasTimingConfig, ledger: Ledger, trace: PerfettoTrace | None
-) -> _Simulation:
-    timeline, rows = build_timeline(conditions), list[dict[str, Any]]()
-    if trace is None:
-        timeline.report_computation_until = 0.0
-    accounting = _EndAccounting(ledger, timeline, conditions.workers, lambda sent, row: rows.append(row))
-    StepReplay(timeline, accounting, log).run(complete=True)
-    accounting.finish(trace)
-    columns = {name: np.array([row[name] for row in rows]) for name in TIME_COLUMNS}
-    return _Simulation(columns, np.array([accounting.ends[row["step"]] for row in rows]))
-
-
-def _expand_log(log: EventLog, repetition: Repetition) -> EventLog:
-    """Return a log in which each worker repeats the cycle."""
-    if not repetition.added_steps:
-        return log
-    expanded = EventLog(len(log.wave_indices))
-    expanded.waves, expanded.ended = log.waves, log.ended
-    for worker, issued in enumerate(expanded.wave_indices):
-        recorded = [waves for _, waves in log.iter_steps(worker)]
-        for step, waves in enumerate(repetition.expand_items(recorded), 1):
-            issued.extend(waves)
-            expanded.add_reports(worker, [(step, {})])
-        issued.extend(log.wave_indices[worker][sum(map(len, recorded)) :])
-    return expanded
+    def _simulate(self, conditions: HasTimingConfig, simulator: StepSimulator, repeats: int) -> Replay:
+        """Simulate the run with the cycle ``repeats`` times."""
+        repeated = self.recording.repeat(self.repetition._replace(repeats=repeats))
+        return replay(repeated, conditions, simulator=simulator)

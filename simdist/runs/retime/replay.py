@@ -19,26 +19,25 @@ from numpy.typing import NDArray
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.launch.shapes import assess_memory
-from simdist.runs.lockstep.trace_export import StepTracer
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
+from simdist.runs.replay.core import RoutingCache, replay
+from simdist.runs.replay.events import EventSteps
+from simdist.runs.replay.lockstep import LockstepReplay, LockstepSteps
+from simdist.runs.replay.recording import Replay
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
-from simdist.runs.timing_builders import build_step_simulator, build_timeline, describe_routing
 from simdist.scenario.timing_config import Conditions
-from simdist.timing.lockstep_clock import LockstepClock, StepTimes, collective_times
+from simdist.timing.lockstep_clock import StepTimes, collective_times
 from simdist.timing.shared_results import SharedResults
-from simdist.timing.step_time import StepSimulator
 
 
 class RecordedRun(ABC):
@@ -121,11 +120,11 @@ class _CachedLedger:
 
 
 class _Phase(NamedTuple):
-    """The consecutive steps that ran on one mesh, with the settings and the step-time model to replay them under."""
+    """The consecutive steps that ran on one mesh, with the settings and the result of their replay."""
 
     program: list[StepOps]
     conditions: Conditions
-    pricer: StepSimulator
+    replayed: LockstepReplay
     shared: SharedResults
 
 
@@ -143,48 +142,42 @@ class RecordedLockstepRun(RecordedRun):
             check_roots(folder, structures, one)
         self.missing_costs = lacks_costs([ops for structures in self._structures for ops in structures])
         self._ledgers: dict[tuple[object, ...], _CachedLedger] = {}
-        #: The latest routing of each mesh, and the results that hold for it.
-        self._shared: dict[int, tuple[object, SharedResults]] = {}
+        self._caches = [RoutingCache() for _ in self._parts]
         self.check_step_count(len(self._program))
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
-        phases = self._build_phases(conditions)
-        times = _simulate(phases)
+        phases, trace = self._replay_phases(conditions, traced)
+        times = [step for phase in phases for step in phase.replayed.times]
         cached = self._build_ledger(phases)
         columns: dict[str, list[Any]] = {name: [getattr(timing, name) for timing in times] for name in TIME_COLUMNS}
         columns["sent_bytes_total"] = list(accumulate(cached.sent))
         columns["sent_bytes_per_worker"] = cached.sent_per_worker
-        trace = self._build_trace(phases[0], times) if traced else None
         traffic = [
-            MeshTraffic(phase.conditions, phase.pricer.network, transfers, phase.shared)
+            MeshTraffic(phase.conditions, phase.replayed.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
         ]
         return ReplayResult(columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic)
 
     def simulate_seconds(self, conditions: Conditions) -> float:
-        return [0.0, *(timing.simulated_seconds for timing in _simulate(self._build_phases(conditions)))][-1]
+        phases, _ = self._replay_phases(conditions, traced=False)
+        return max(phase.replayed.seconds for phase in phases)
 
     def _list_conditions(self, latest: Conditions, overridden: Collection[str]) -> list[Conditions]:
         former = list_former_conditions(self._changes, latest.to_dict(), overridden) if self._changes else []
         return [*former, latest]
 
-    def _build_phases(self, latest: Conditions) -> list[_Phase]:
-        phases = []
-        for index, one in enumerate(self._list_conditions(latest, self._overridden)):
-            routing = describe_routing(one)
-            if index not in self._shared or self._shared[index][0] != routing:
-                self._shared[index] = routing, SharedResults()
-            shared = self._shared[index][1]
-            phases.append(_Phase(self._parts[index], one, build_step_simulator(one, shared=shared), shared))
-        return phases
-
-    def _build_trace(self, first: _Phase, times: Sequence[StepTimes]) -> PerfettoTrace:
-        """Trace the steps on the first mesh."""
-        trace = PerfettoTrace(first.pricer.network.workers)
-        tracer = StepTracer(trace, first.pricer)
-        for step, ops, timing in zip(self.steps.step_numbers, first.program, times, strict=False):
-            tracer.add(step, ops, timing)
-        return trace
+    def _replay_phases(self, latest: Conditions, traced: bool) -> tuple[list[_Phase], PerfettoTrace | None]:
+        """Replay the steps on each mesh in turn, and trace those on the first."""
+        all_conditions = self._list_conditions(latest, self._overridden)
+        trace = PerfettoTrace(all_conditions[0].workers) if traced else None
+        phases: list[_Phase] = []
+        for program, conditions, cache in zip(self._parts, all_conditions, self._caches, strict=True):
+            options = {"after": phases[-1].replayed} if phases else {"trace": trace}
+            shared = cache.get(conditions)
+            replayed = replay(LockstepSteps(program), conditions, shared=shared, **options)
+            assert isinstance(replayed, LockstepReplay)
+            phases.append(_Phase(program, conditions, replayed, shared))
+        return phases, trace
 
     def _build_ledger(self, phases: Sequence[_Phase]) -> _CachedLedger:
         """Build the transfer log for the collective algorithms that the step simulators of ``phases`` select.
@@ -192,14 +185,14 @@ class RecordedLockstepRun(RecordedRun):
         The result is cached, because most networks select the same algorithms.
         """
         plans = tuple(
-            phase.pricer.plans(ops) for phase, some in zip(phases, self._structures, strict=True) for ops in some
+            phase.replayed.plans(ops) for phase, some in zip(phases, self._structures, strict=True) for ops in some
         )
         if plans not in self._ledgers:
-            ledger = Ledger(phases[0].conditions.mesh.shape, phases[0].pricer.plans)
+            ledger = Ledger(phases[0].conditions.mesh.shape, phases[0].replayed.plans)
             steps, sent, per_worker = iter(self.steps.step_numbers), [], []
             transfers: list[Sequence[tuple[LedgerEntry, int]]] = []
-            for program, conditions, pricer, _ in phases:
-                ledger.change_mesh(conditions.mesh.shape, pricer.plans)
+            for program, conditions, replayed, _ in phases:
+                ledger.change_mesh(conditions.mesh.shape, replayed.plans)
                 for ops in program:
                     ledger.add_step(next(steps), ops, repeat((0.0, 0.0), len(ledger.list_entries(ops))))
                     sent.append(ledger.step_bytes(ops))
@@ -226,41 +219,26 @@ class RecordedLockstepRun(RecordedRun):
         return absolute
 
 
-def _simulate(phases: Sequence[_Phase]) -> list[StepTimes]:
-    clock, times = LockstepClock(phases[0].pricer), list[StepTimes]()
-    for phase in phases:
-        clock.change_mesh(phase.pricer)
-        times += map(clock.advance, phase.program)
-    return times
-
-
 class RecordedEventRun(RecordedRun):
     """A recorded run whose workers issued different operations, and whose results do not depend on timing."""
 
     def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)
-        self._transcript, self._launched = transcript, was_launched(folder)
+        self._recording = EventSteps(transcript)
+        self._launched = was_launched(folder)
+        self._cache = RoutingCache()
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
-        timeline, pricer = build_timeline(conditions), build_step_simulator(conditions)
-        if not traced:
-            timeline.report_computation_until = 0.0
-        ledger, steps = Ledger(conditions.mesh.shape, pricer.plans), list[tuple[int, dict[str, Any]]]()
-        accounting = StepAccounting(ledger, timeline, conditions.workers, lambda sent, row: steps.append((sent, row)))
-        replay = StepReplay(timeline, accounting, self._transcript)
-        if self.summary.get("status") in ("stopped", "interrupted", "failed"):
-            accounting.last_step = len(self.steps.step_numbers)
-            replay.run_incomplete_steps()
-        else:
-            replay.run()
         trace = PerfettoTrace(conditions.workers, by_step=self._launched) if traced else None
-        accounting.finish(trace)
-        self.check_step_count(accounting.step)
+        replayed = self._replay(conditions, trace)
+        ledger = replayed.ledger
         table = ledger.columns()
         times = np.array([table["start_seconds"], table["end_seconds"]], dtype=np.float64)
-        columns = {name: [row[name] for _, row in steps] for name in TIME_COLUMNS}
-        columns["sent_bytes_total"] = list(accumulate(sent for sent, _ in steps))
-        columns["sent_bytes_per_worker"] = [sent / conditions.workers for sent, _ in steps]
+        sent = replayed.list_sent()
+        columns: dict[str, Any] = dict(replayed.columns)
+        columns["sent_bytes_total"] = list(accumulate(sent))
+        columns["sent_bytes_per_worker"] = [size / conditions.workers for size in sent]
+        rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]
         return ReplayResult(
             columns,
             LedgerTable(ledger),
@@ -268,12 +246,22 @@ class RecordedEventRun(RecordedRun):
             ledger.sha256(),
             trace,
             conditions,
-            [MeshTraffic(conditions, pricer.network, ledger.count_transfers())],
-            summarize_steps([row for _, row in steps], ledger) if self._launched else {},
+            [MeshTraffic(conditions, replayed.network, ledger.count_transfers())],
+            summarize_steps(rows, ledger) if self._launched else {},
         )
 
     def simulate_seconds(self, conditions: Conditions) -> float:
-        return float(self.replay(conditions, traced=False).columns["simulated_seconds"][-1])
+        return self._replay(conditions, None).seconds
+
+    def _replay(self, conditions: Conditions, trace: PerfettoTrace | None) -> Replay:
+        is_cut_off = self.summary.get("status") in ("stopped", "interrupted", "failed")
+        last_step = len(self.steps.step_numbers) if is_cut_off else None
+        shared = self._cache.get(conditions)
+        replayed = replay(
+            self._recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
+        )
+        self.check_step_count(len(replayed.columns["simulated_seconds"]))
+        return replayed
 
 
 class RecordedImportedRun(RecordedRun):

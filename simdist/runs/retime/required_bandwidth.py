@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from typing import Any
 
 from simdist.communication.descriptors import StepOps
@@ -28,6 +27,8 @@ from simdist.results.summary_tables.utilization import (
     UtilizationCurve,
     UtilizationTable,
 )
+from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_timing_config, reject_time_overflow
@@ -37,7 +38,6 @@ from simdist.scenario.link_rates import UNLIMITED_SPEED, depends_on_bandwidth, f
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions, check_overlap_source
 from simdist.timing.compute.useful_work import useful_seconds
-from simdist.timing.lockstep_clock import LockstepClock
 
 #: Bandwidths in bit/s at which every run is simulated, two per decade. At the highest, only latency matters.
 BANDWIDTH_GRID = tuple(10.0 ** (half / 2) for half in range(6, 31))
@@ -131,9 +131,11 @@ def _describe_workload(scenario: Mapping[str, Any], workers: int) -> tuple[str, 
 
 
 def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], checkpointed: bool) -> UtilizationCurve:
+    recording = open_recording(program)
+    cache = RoutingCache()
+
     def seconds(under: Conditions) -> float:
-        clock = LockstepClock(build_step_simulator(under))
-        return [clock.advance(ops).simulated_seconds for ops in program][-1] / len(program)
+        return replay(recording, under, shortcuts=True, shared=cache.get(under)).step_seconds
 
     useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
     return _analyze_run(scenario, useful, seconds)
@@ -169,23 +171,20 @@ def _analyze_repeated_run(scenario: Conditions, run: Run) -> UtilizationCurve:
         raise InputError("its steps do not repeat, so a search would simulate a long sample at each bandwidth")
     steps, compute = read_repeated_steps(run.path, scenario, run.summary), build_compute(scenario)
     recorded = run.summary["steps"] - steps.repetition.added_steps
-    if isinstance(steps.recording, EventLog):
-        _check_launch_size(run, times := EventStepTimes(steps.recording, recorded, exact=True))
+    if isinstance(log := steps.recording.stored, EventLog):
+        _check_launch_size(run, times := EventStepTimes(log, recorded, exact=True))
         useful = times.useful_seconds(compute, checkpointed=False)
     else:
-        useful = useful_seconds(steps.recording, compute) / recorded
-    return replace(_analyze_run(scenario, useful, steps.estimate_step_seconds, costly=True), extrapolated_from=recorded)
+        useful = steps.recording.sum_useful_seconds(compute, scenario.mesh.shape) / recorded
+    return replace(_analyze_run(scenario, useful, steps.estimate_step_seconds), extrapolated_from=recorded)
 
 
-def _analyze_run(
-    scenario: Conditions, useful: float, seconds: Callable[[Conditions], float], costly: bool = False
-) -> UtilizationCurve:
+def _analyze_run(scenario: Conditions, useful: float, seconds: Callable[[Conditions], float]) -> UtilizationCurve:
     """Return a run's mean step time by bandwidth, and any other link setting that caps its compute utilization.
 
     Args:
         useful: mean seconds per step in forward and backward passes.
         seconds: returns the mean step time under the given timing settings.
-        costly: whether to save simulations with :func:`skip_linear_ranges`.
 
     Raises:
         InputError: if no computation is labeled as forward or backward.
@@ -206,7 +205,10 @@ def _analyze_run(
     ):
         own = network.speed or 1.0
         result = search_bandwidths(
-            lambda times: seconds(override(scenario, {"network.speed": own * times})), useful, free, grid=SPEED_GRID
+            skip_linear_ranges(lambda times: seconds(override(scenario, {"network.speed": own * times})), SPEED_GRID),
+            useful,
+            free,
+            grid=SPEED_GRID,
         )
         return replace(result, over="speed")
 
@@ -216,7 +218,7 @@ def _analyze_run(
     def simulate(bandwidth: float) -> float:
         return seconds(at(bandwidth))
 
-    result = search_bandwidths(skip_linear_ranges(simulate) if costly else simulate, useful, free)
+    result = search_bandwidths(skip_linear_ranges(simulate), useful, free)
     if None not in result.needed.values():
         return result
     fastest = result.curve[BANDWIDTH_GRID[-1]]
@@ -226,29 +228,15 @@ def _analyze_run(
     return replace(result, limiting_settings=bottleneck or "")
 
 
-def skip_linear_ranges(seconds: Callable[[float], float]) -> Callable[[float], float]:
+def skip_linear_ranges(seconds: Callable[[float], float], grid: Sequence[float] | None = None) -> BandwidthCurve:
     """Return a function like ``seconds`` that interpolates wherever the time is linear in 1 / bandwidth.
 
-    The time changes its slope only where another transfer becomes the bottleneck. The range of :data:`BANDWIDTH_GRID`
-    is halved until its middle lies on the line between its ends.
+    Args:
+        grid: the bandwidths that will be asked for first. Defaults to :data:`BANDWIDTH_GRID`.
     """
-    simulate = cache(seconds)
-
-    def interpolate(bandwidth: float, low: float, high: float) -> float:
-        share = (1 / bandwidth - 1 / high) / (1 / low - 1 / high)
-        return simulate(high) + share * (simulate(low) - simulate(high))
-
-    def estimate(bandwidth: float) -> float:
-        low, high = BANDWIDTH_GRID[0], BANDWIDTH_GRID[-1]
-        while high > low * SEARCH_TOLERANCE:
-            middle = math.sqrt(low * high)
-            # A kink near the fast end shifts the middle by about as much as it shifts that end.
-            if abs(interpolate(middle, low, high) - simulate(middle)) <= 1e-6 * simulate(high):
-                break
-            low, high = (low, middle) if bandwidth <= middle else (middle, high)
-        return interpolate(bandwidth, low, high)
-
-    return estimate
+    curve = BandwidthCurve(seconds)
+    curve.tabulate(grid or BANDWIDTH_GRID)
+    return curve
 
 
 def search_bandwidths(

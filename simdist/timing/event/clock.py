@@ -26,20 +26,18 @@ from itertools import accumulate, chain
 from operator import add
 
 from simdist.communication.algorithms.base import Collectives, Plan
-from simdist.communication.descriptors import (
-    CollectiveOp,
-    ComputeOp,
-    ReceiveOp,
-    SendOp,
-    StepOps,
-    WaveOps,
-)
-from simdist.errors import DeadlockError, ProgramError
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
+from simdist.errors import DeadlockError
 from simdist.network.network import Network
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
-from simdist.timing.event.collective_transfers import CollectiveLauncher, DetachedCollectives, mismatch_error
+from simdist.timing.event.collective_transfers import (
+    CollectiveLauncher,
+    DetachedCollectives,
+    check_root,
+    mismatch_error,
+)
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.mailbox import Mailbox
 from simdist.timing.event.submissions import (
@@ -51,8 +49,9 @@ from simdist.timing.event.submissions import (
     prepare_waves,
 )
 from simdist.timing.event.transport import SimulatedTransport
-from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup, WorkerUsage, format_op
+from simdist.timing.event.types import Event, OpPosition, OpResult, Wakeup, WorkerUsage
 from simdist.timing.graph import step_items
+from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import NoOverlap, Overlap
 
 __all__ = ["Event", "EventClock", "OpPosition", "OpResult", "Wakeup"]
@@ -69,16 +68,19 @@ class EventClock(GraphExecutor):
         start: start time of each worker (default: zero).
         carrier: transport for messages (default: simulated over the network's links).
         overlap: policy for overlapping communication with computation.
+        planner, graphs: the algorithm selector if it has been built, and the task graphs of earlier simulations.
 
     Attributes:
         events: completed events that :meth:`pop_events` has not returned yet, in order of completion.
         detached: the non-blocking collectives.
         straggles_by_step: whether straggler models count a worker's training steps instead of its submissions.
         report_computation_until: computations and sleeps that start at this time or later produce no events.
+        reported_workers: the only workers whose computations and sleeps produce events; None for all.
     """
 
     straggles_by_step = False
     report_computation_until = math.inf
+    reported_workers: frozenset[int] | None = None
 
     def __init__(
         self,
@@ -89,12 +91,16 @@ class EventClock(GraphExecutor):
         start: Sequence[float] | None = None,
         carrier: SimulatedTransport | None = None,
         overlap: Overlap | None = None,
+        planner: AlgorithmSelector | None = None,
+        graphs: dict[StepOps, StepGraph] | None = None,
     ) -> None:
         count = math.prod(mesh)
         assert network.workers == count == compute.workers
         super().__init__(count, carrier or SimulatedTransport(network))
         self.events: list[Event] = []
-        self._planner = AlgorithmSelector(network, mesh, collectives)
+        self.network = network
+        self._graphs = graphs
+        self._planner = planner or AlgorithmSelector(network, mesh, collectives)
         self._groups = self._planner.groups
         self._compute = compute
         self._overlap = overlap or NoOverlap()
@@ -114,7 +120,7 @@ class EventClock(GraphExecutor):
         self._complete: set[int] = set()
         #: Collectives that are still missing ranks, by (axis, first worker of the group, sequence number).
         self._gathering: dict[tuple[str, int, int], PendingCollective] = {}
-        self._launcher = CollectiveLauncher(self._planner, self._carrier, self._count_in_flight)
+        self._launcher = self._make_launcher()
         self.detached = DetachedCollectives(self._launcher, self._carrier, lambda event: self.events.append(event))
 
     @property
@@ -207,7 +213,7 @@ class EventClock(GraphExecutor):
     def _prepare(self, patterns: tuple[int, ...]) -> PreparedWaves:
         waves = tuple(self._patterns.waves[number] for number in patterns)
         self._passes = self._compute.check_same_passes(waves, self._passes)
-        return prepare_waves(waves, self._overlap, self._compute, self._contention)
+        return prepare_waves(waves, self._overlap, self._compute, self._contention, self._graphs)
 
     def _submit(self, worker: int, waves: StepOps, step: int, turn: int, answered: int) -> None:
         assert worker not in self._submissions, f"worker {worker} is already waiting"
@@ -254,7 +260,7 @@ class EventClock(GraphExecutor):
         """End consecutive compute tasks from index ``first``, given the start of each and the end of the last."""
         running, usage, last = self._running[worker], self._usage[worker], first + len(times) - 2
         usage.busy = reduce(add, running.seconds[first:last], usage.busy)
-        if times[0] < self.report_computation_until:
+        if self._reports(worker, times[0]):
             for number, start, end in zip(range(first, last), times, times[1:], strict=False):
                 self._report_local_task(worker, number, start, end)
         running.remaining -= last - first
@@ -270,10 +276,14 @@ class EventClock(GraphExecutor):
                 usage.hidden -= running.seconds[number]
             else:
                 usage.busy += running.seconds[number]
-        if waiting.talks.pop(number, None) is None:
+        if waiting.talks.pop(number, None) is None and self._reports(worker, begun):
             self._report_local_task(worker, number, begun, self.now)
         if not running.remaining:
             self._complete.add(worker)
+
+    def _reports(self, worker: int, start: float) -> bool:
+        workers = self.reported_workers
+        return start < self.report_computation_until and (workers is None or worker in workers)
 
     def _report_local_task(self, worker: int, number: int, start: float, end: float) -> None:
         task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
@@ -305,12 +315,16 @@ class EventClock(GraphExecutor):
 
     # -- collectives ------------------------------------------------------------------------------------------------
 
+    def _make_launcher(self) -> CollectiveLauncher:
+        return CollectiveLauncher(self._planner, self._carrier, self._count_in_flight)
+
+    def _list_ranks(self, axis: str, worker: int) -> tuple[int, ...]:
+        return self._groups.group_of(axis, worker)
+
     def _join(self, worker: int, number: int, at: step_items.StepPosition, op: CollectiveOp) -> PendingCollective:
-        group = self._groups.group_of(op.axis, worker)
-        if not 0 <= op.root < len(group):
-            raise ProgramError(
-                f"worker {worker} issued {format_op(op)} with root {op.root}; expected 0 to {len(group) - 1}"
-            )
+        group = self._list_ranks(op.axis, worker)
+        if op.root:
+            check_root(op, worker, len(self._groups.group_of(op.axis, worker)))
         turn = self._issued[worker][op.axis] + self._submissions[worker].prepared.turns[at, number]
         collective = self._gathering.setdefault((op.axis, group[0], turn), PendingCollective(op, group, turn))
         if collective.op != op:
@@ -325,7 +339,7 @@ class EventClock(GraphExecutor):
         task, waiting = self._running[worker].graph.tasks[number], self._submissions[worker]
         ops = tuple(op for op in task.ops if isinstance(op, CollectiveOp))
         turn = self._issued[worker][ops[0].axis] + waiting.prepared.turns[task.places[0], number]
-        group, places = self._groups.group_of(ops[0].axis, worker), list(map(waiting.place, task.places))
+        group, places = self._list_ranks(ops[0].axis, worker), list(map(waiting.place, task.places))
         self.detached.issue(ops, group, turn, places, tags, waiting.step, waiting.prepared.background.by_axis)
         waiting.talks[number] = []
         self._end(worker, number, self.now)

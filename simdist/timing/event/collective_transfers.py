@@ -7,6 +7,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from typing import TypeAlias
 
 from simdist.communication.algorithms.base import Plan
 from simdist.communication.descriptors import CollectiveOp
@@ -15,10 +16,13 @@ from simdist.timing.collectives import tcp_slow_start
 from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.event.transport import SimulatedTransport
-from simdist.timing.event.types import Event, OpPosition, format_op_details
+from simdist.timing.event.types import Event, OpPosition, format_op, format_op_details
 
 #: From this many ranks on, a script's collective is timed in closed form unless it meets other traffic.
 MIN_DEFERRED_RANKS = 32
+
+#: The mesh axis, operation, payload bytes and root of fused collectives.
+CollectiveKey: TypeAlias = "tuple[str, str, int, int]"
 
 
 class CollectiveLauncher:
@@ -56,8 +60,10 @@ class CollectiveLauncher:
         wait = float(planner.slow_start_delays(*key)[index]) if was_idle and not free else 0.0
 
         def send(over: Callable[[], None]) -> None:
-            segments = SegmentPipeline((), 1) if free else planner.build_pipeline(*key, index)
-            self._carrier.send_collective(group, segments, over)
+            if free:
+                self._carrier.send_collective(group, SegmentPipeline((), 1), over)
+            else:
+                self._send(key, group, over)
 
         def end() -> None:
             self._last_used[connection] = self._carrier.now
@@ -67,11 +73,25 @@ class CollectiveLauncher:
 
         for worker in group:
             self._on_wire(worker, 1)
-        if defers and len(group) >= MIN_DEFERRED_RANKS and planner.has_constant_links:
-            seconds = partial(self._time_alone, tuple(group), *key[1:], planner.select_plans(*key)[index])
+        if defers and planner.has_constant_links and self._can_defer(op.axis, group):
+            ranks = planner.groups.by_axis[op.axis][index]
+            seconds = partial(self._time_alone, ranks, *key[1:], planner.select_plans(*key)[index])
             self._carrier.call_after(wait, partial(self._carrier.defer_collective, send, seconds, end))
         else:
             self._carrier.call_after(wait, partial(send, end))
+
+    def _can_defer(self, axis: str, group: Sequence[int]) -> bool:
+        return len(group) >= MIN_DEFERRED_RANKS
+
+    def _send(self, key: CollectiveKey, group: Sequence[int], over: Callable[[], None]) -> None:
+        index = self._planner.groups.index_of(key[0], group[0])
+        self._carrier.send_collective(group, self._planner.build_pipeline(*key, index), over)
+
+
+def check_root(op: CollectiveOp, worker: int, size: int) -> None:
+    """Raise ProgramError unless the root of a worker's collective is one of the ``size`` ranks of its group."""
+    if not 0 <= op.root < size:
+        raise ProgramError(f"worker {worker} issued {format_op(op)} with root {op.root}; expected 0 to {size - 1}")
 
 
 def mismatch_error(first: int, expected: CollectiveOp, worker: int, op: CollectiveOp, turn: int) -> ProgramError:

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from simdist.communication.descriptors import ReceiveOp, SendOp
 from simdist.errors import ProgramError
@@ -25,11 +26,26 @@ from simdist.timing.event.types import OpPosition
 ReceiveCallback = Callable[[SendOp, OpPosition], None]
 
 
+class PendingMessage(NamedTuple):
+    """A message that has not been received.
+
+    Attributes:
+        issued, departure: when it was sent and when it began to leave; None once it has been delivered. ``departure``
+            is also None while it is queued.
+    """
+
+    sender: int
+    op: SendOp
+    issued: float | None
+    departure: float | None
+
+
 @dataclass(slots=True, eq=False)
 class _Message:
     op: SendOp
     place: OpPosition
     delivered: Callable[[float | None], None]
+    issued: float
     arrived: bool = False
     departure: float | None = None
 
@@ -78,7 +94,7 @@ class Mailbox:
             raise ProgramError(
                 f"worker {place.worker} sends a message to worker {op.to}; expected 0 to {self._network.workers - 1}"
             )
-        message = _Message(op, place, delivered)
+        message = _Message(op, place, delivered, self._carrier.now)
         self._channels[place.worker, op.to, op.tag].append(message)
         arrived = partial(self._arrive, message)
         if self._rendezvous is not None:
@@ -123,6 +139,16 @@ class Mailbox:
                 else:
                     self._receiving[receiver].append(receive)
         return bool(receivers)
+
+    def list_pending(self) -> Iterator[PendingMessage]:
+        """Yield the messages that have been sent but not received, if sends start at once."""
+        for channel in self._channels.values():
+            for message in channel:
+                departure = message.departure if message.op.queued else message.issued
+                yield PendingMessage(message.place.worker, message.op, message.issued, departure)
+        for delivered in self._delivered.values():
+            for _, sender, message in delivered:
+                yield PendingMessage(sender, message.op, None, None)
 
     def _expire(self, worker: int, receive: _Receive) -> None:
         receive.expired = True

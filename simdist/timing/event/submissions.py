@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from operator import or_
+from typing import Any
+from weakref import WeakKeyDictionary
 
 from simdist.communication.descriptors import (
     CollectiveOp,
@@ -28,7 +30,8 @@ from simdist.timing.event.types import (
 )
 from simdist.timing.graph import step_items
 from simdist.timing.graph.background import detach_transfers
-from simdist.timing.graph.task_durations import TimedGraph, build_timed_graph
+from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
+from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap import Overlap
 from simdist.timing.overlap.policy import Background
 
@@ -144,16 +147,42 @@ def _without_peer(op: Op) -> Op:
     return ReceiveOp(None, None) if isinstance(op, ReceiveOp) else op
 
 
+def build_pattern_graph(waves: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
+    """Return the task graph of submitted waves, with placeholders for their peers; see :func:`build_graph`."""
+    step = [stage for wave in waves for stage in split_wave_stages(tuple(map(_without_peer, wave)))]
+    return build_graph(tuple(step), overlap, known)
+
+
 def prepare_waves(
-    waves: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
+    waves: StepOps,
+    overlap: Overlap,
+    compute: ComputeModel,
+    contention: ContentionModel,
+    graphs: dict[StepOps, StepGraph] | None = None,
 ) -> PreparedWaves:
-    """Build the timed task graph of ``waves`` (sets of operations issued together) and number its collectives."""
+    """Build the timed task graph of ``waves`` (sets of operations issued together) and number its collectives.
+
+    Args:
+        graphs: the task graphs of simulations on other networks.
+    """
     step: list[WaveOps] = []
     origins: list[step_items.StepPosition] = []
     for number, wave in enumerate(waves):
         step += (phases := split_wave_stages(wave))
         origins += [(number, phase * len(wave)) for phase in range(len(phases))]
-    costs = build_timed_graph(tuple(step), overlap, compute, contention)
+    graph = overlap.graph(tuple(step)) if graphs is None else build_graph(tuple(step), overlap, graphs)
+    costs = time_tasks(graph.step, graph, compute, contention)
+    if costs.graph not in _structures:
+        _structures[costs.graph] = _analyze_graph(costs, overlap)
+    return PreparedWaves(costs, origins, *_structures[costs.graph])
+
+
+#: The results of :func:`_analyze_graph`, which networks that differ only in their rates share.
+_structures: WeakKeyDictionary[StepGraph, tuple[Any, ...]] = WeakKeyDictionary()
+
+
+def _analyze_graph(costs: TimedGraph, overlap: Overlap) -> tuple[Any, ...]:
+    """Return the fields of :class:`PreparedWaves` from ``turns`` on."""
     tasks, turns, asked = enumerate(costs.graph.tasks), {}, Counter[str]()
     # Number the collectives in program order, regardless of overlap.
     for at, number, axis in sorted((at, n, t.collective.axis) for n, t in tasks if t.collective for at in t.places):
@@ -162,8 +191,7 @@ def prepare_waves(
     if (background := overlap.find_background(costs.graph)) is None:
         handles = detach_transfers(costs.graph)
         background = Background(handles.transfers, handles.waits)
-    parts = Counter(at for at, _ in turns)
-    return PreparedWaves(costs, origins, turns, asked, parts, _find_chains(costs), background)
+    return turns, asked, Counter(at for at, _ in turns), _find_chains(costs), background
 
 
 def _find_chains(costs: TimedGraph) -> dict[int, int]:

@@ -46,7 +46,7 @@ def skip_micro_batches(graph: StepGraph, seconds: Floats, share: float, kernels:
 def _fill_micro_batches(step: StepOps, share: float) -> Iterator[tuple[int, float]]:
     """Yield each wave with the fraction of its micro-batch that is run."""
     pending: list[range] = []
-    for start, stop in pairwise([*_find_micro_batches(step), len(step)]):
+    for start, stop in pairwise([*find_micro_batches(step), len(step)]):
         pending.append(range(start, stop))
         transfers = (op for wave in step[start:stop] for op in wave if isinstance(op, CollectiveOp))
         if stop == len(step) or any(op.purpose == "grad_reduce" for op in transfers):
@@ -56,7 +56,7 @@ def _fill_micro_batches(step: StepOps, share: float) -> Iterator[tuple[int, floa
             pending = []
 
 
-def _find_micro_batches(step: StepOps) -> Iterator[int]:
+def find_micro_batches(step: StepOps) -> Iterator[int]:
     """Yield the first wave of each micro-batch: its first gather, or else its first forward pass."""
     (forward, backward), in_forward = PASSES, False
     gathers: list[int] = []

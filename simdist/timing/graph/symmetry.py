@@ -80,23 +80,23 @@ class StepSymmetry:
         self._patterns = {(item.axis, item.pairs, group): item for item in patterns for group in item.groups}
         sent_in = {item: _PatternMessages.of(item, number, network, groups) for number, item in enumerate(patterns)}
         columns = np.ascontiguousarray(np.vstack([lag, seconds]).T)
-        workers = _assign_colors([row.tobytes() for row in columns])
-        links = _assign_colors(network.capacities.tolist())
-        group = {axis: _assign_colors(values) for axis, values in ways.items()}
+        workers = assign_colors([row.tobytes() for row in columns])
+        links = assign_colors(network.capacities.tolist())
+        group = {axis: assign_colors(values) for axis, values in ways.items()}
         count = -1
         while True:
             crossing = np.zeros(len(links), dtype=np.uint64)
-            member = {axis: _hash(workers)[index].sum(axis=1) for axis, index in groups.index.items()}
+            member = {axis: hash_colors(workers)[index].sum(axis=1) for axis, index in groups.index.items()}
             for sent in sent_in.values():
                 sent.colour(group, links)
-                np.add.at(crossing, sent.link, _hash(sent.colours)[sent.message])
-                np.add.at(member[sent.axis], sent.group, _hash(sent.colours + np.uint64(1)))
-            links = _refine(links, crossing)
-            group = {axis: _refine(values, member[axis]) for axis, values in group.items()}
+                np.add.at(crossing, sent.link, hash_colors(sent.colours)[sent.message])
+                np.add.at(member[sent.axis], sent.group, hash_colors(sent.colours + np.uint64(1)))
+            links = refine(links, crossing)
+            group = {axis: refine(values, member[axis]) for axis, values in group.items()}
             for axis, index in groups.index.items():
                 values = np.zeros(len(workers), dtype=np.uint64)
                 values[index] = group[axis][:, None]
-                workers = _refine(workers, values)
+                workers = refine(workers, values)
             colorings = [workers, links, *group.values(), *(sent.colours for sent in sent_in.values())]
             before, count = count, sum(len(np.unique(colors)) for colors in colorings)
             if count == before:
@@ -110,7 +110,7 @@ class StepSymmetry:
         self._class_of = {
             pattern: sent.classes(link, place.reshape(-1), self._routes) for pattern, sent in sent_in.items()
         }
-        self._representative_group = {axis: _first_of_color(values) for axis, values in group.items()}
+        self._representative_group = {axis: find_first_of_color(values) for axis, values in group.items()}
         self._group_cache: dict[tuple[str, int], tuple[int, tuple[int, ...]]] = {}
 
     @property
@@ -176,8 +176,8 @@ class _PatternMessages:
         hops = [hop for length in lengths for hop in range(length)]
         seconds = tuple(route[1:] for route in routes)
         place = np.tile(np.arange(len(pattern.pairs), dtype=np.uint64), len(members))
-        initial = _refine(_assign_colors(seconds), np.zeros_like(place) if pattern.uniform else place)
-        initial = _refine(initial, np.full_like(place, number))
+        initial = refine(assign_colors(seconds), np.zeros_like(place) if pattern.uniform else place)
+        initial = refine(initial, np.full_like(place, number))
         return cls(
             pattern.axis,
             np.repeat(np.array(pattern.groups, dtype=np.intp), len(pattern.pairs)),
@@ -192,8 +192,8 @@ class _PatternMessages:
     def colour(self, group: Mapping[str, Colors], links: Colors) -> None:
         """Split the classes (colors) of messages by the classes of their process groups and links."""
         crossed = np.zeros(len(self.alike), dtype=np.uint64)
-        np.add.at(crossed, self.message, _hash(links[self.link] + _hash(self.hop)))
-        self.colours = _refine(_refine(self.alike, group[self.axis][self.group]), crossed)
+        np.add.at(crossed, self.message, hash_colors(links[self.link] + hash_colors(self.hop)))
+        self.colours = refine(refine(self.alike, group[self.axis][self.group]), crossed)
 
     def classes(self, link: Index, class_of: Index, routes: list[Route]) -> Index:
         """Append one route per class of equivalent messages to ``routes``, and return each message's class.
@@ -222,18 +222,19 @@ class _PatternMessages:
         return (before + which).reshape(groups, -1)
 
 
-def _first_of_color(colors: Colors) -> Index:
+def find_first_of_color(colors: Colors) -> Index:
     """Return, for each element, the index of the first element with the same color (class label)."""
     _, first, which = np.unique(colors, return_index=True, return_inverse=True)
     return first[which.reshape(-1)]
 
 
-def _assign_colors(values: Sequence[object]) -> Colors:
+def assign_colors(values: Sequence[object]) -> Colors:
+    """Return class labels that are equal where ``values`` are."""
     numbers: dict[object, int] = {}
     return np.array([numbers.setdefault(value, len(numbers)) for value in values], dtype=np.uint64)
 
 
-def _hash(colors: Colors) -> Colors:
+def hash_colors(colors: Colors) -> Colors:
     """Hash class labels to 64 bits (splitmix64: Steele, Lea & Flood 2014), so that sums distinguish multisets."""
     mixed = (colors + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -241,6 +242,6 @@ def _hash(colors: Colors) -> Colors:
     return mixed ^ (mixed >> np.uint64(31))
 
 
-def _refine(colors: Colors, more: Colors) -> Colors:
+def refine(colors: Colors, more: Colors) -> Colors:
     """Return new class labels that are equal only where both ``colors`` and ``more`` are equal."""
-    return _hash(_hash(colors) + more)
+    return hash_colors(hash_colors(colors) + more)

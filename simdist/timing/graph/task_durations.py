@@ -57,6 +57,14 @@ class TimedGraph:
         return np.broadcast_to(seconds, (len(seconds), len(slowness)))
 
 
+def build_graph(step: StepOps, overlap: Overlap, known: dict[StepOps, StepGraph]) -> StepGraph:
+    """Return the task graph of a step from ``known``, the graphs under this policy, adding it if it is missing."""
+    graph = known.get(step)
+    if graph is None:
+        graph = known[step] = overlap.graph(step)
+    return graph
+
+
 def build_timed_graph(
     step: StepOps, overlap: Overlap, compute: ComputeModel, contention: ContentionModel
 ) -> TimedGraph:

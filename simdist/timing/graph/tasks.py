@@ -10,6 +10,7 @@ that overlaps with a backward pass delays that pass.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -193,6 +194,11 @@ class GraphBuilder:
     def graph(self) -> StepGraph:
         """Return the graph of the tasks added so far."""
         return StepGraph(self.step, tuple(self._tasks))
+
+
+def count_collectives(tasks: Iterable[GraphTask]) -> Counter[str]:
+    """Return the number of tasks that communicate on each mesh axis."""
+    return Counter(task.collective.axis for task in tasks if task.collective and not task.is_diagnostic)
 
 
 def private_stream(row: str, number: int) -> str:

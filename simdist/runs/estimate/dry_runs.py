@@ -1,0 +1,108 @@
+"""The models, dry runs and replays of plans, and what consecutive plans share of them."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from simdist.engines.dry_run import META
+from simdist.errors import InputError
+from simdist.program.meta_shape_cache import MetaShapeCache
+from simdist.runs.builders import build_job, configure_task
+from simdist.runs.estimate.memory import FootprintFn
+from simdist.runs.estimate.per_worker import estimate_per_worker_steps
+from simdist.runs.estimate.steps import StepEstimates, estimate_uniform_steps, translate_meta_errors
+from simdist.runs.estimate.tensor_parallel import build_tensor_parallel_task, check_tensor_passes
+from simdist.runs.replay.core import replay
+from simdist.runs.replay.recording import RecordedSteps, Replay
+from simdist.runs.timing_builders import build_step_simulator
+from simdist.runs.user_state import build_workload
+from simdist.scenario import Scenario
+from simdist.scenario.size_limits import check_size
+from simdist.schedules import Job
+from simdist.timing.shared_results import SharedResults
+from simdist.timing.step_time import StepSimulator
+from simdist.workloads.workload import Task
+
+
+class SimulatorCache:
+    """Work that estimates share: their models, shape computations, and the latest step-time model.
+
+    Args:
+        shortcuts: whether equal blocks, micro-batches and workers stand for each other. Without them, times are
+            bitwise those of a trained run and of ``simdist retime``.
+    """
+
+    def __init__(self, shortcuts: bool = True) -> None:
+        self.shapes = MetaShapeCache()
+        #: The task graphs and collective durations of the latest step-time model.
+        self.shared = SharedResults()
+        self._shortcuts = shortcuts
+        self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
+        self._models: list[tuple[object, Task, FootprintFn]] = []
+
+    def get_task(self, scenario: Scenario) -> Task:
+        """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
+        split = scenario.mesh.tensor, scenario.mesh.sequence_parallel
+        settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
+        for known, task, _ in self._models:
+            if known == settings:
+                _check_plannable(scenario)
+                check_tensor_passes(scenario, task)
+                return task
+        task = build_meta_task(scenario)
+        self._models.append((settings, task, cache(task.footprints)))
+        return task
+
+    def get_footprints(self, task: Task) -> FootprintFn:
+        """Return ``task.footprints``, cached if the task comes from :meth:`get_task`."""
+        return next((measure for _, known, measure in self._models if known is task), task.footprints)
+
+    def get(self, scenario: Scenario) -> StepSimulator:
+        """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
+        settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
+        if self._latest is None or self._latest[0] != settings:
+            self.shared = SharedResults()
+            self._latest = settings, build_step_simulator(scenario, shared=self.shared, shortcuts=self._shortcuts)
+        return self._latest[1]
+
+    def record(self, scenario: Scenario, task: Task) -> tuple[Job, StepEstimates]:
+        """Return the job of a scenario, and the operations of its steps from a dry run."""
+        self.get(scenario)  # checks the network
+        job = build_planned_job(scenario, task, network_built=True)
+        if scenario.lockstep:
+            return job, estimate_uniform_steps(scenario, job, self.shapes, self._shortcuts)
+        return job, estimate_per_worker_steps(scenario, job, self._shortcuts)
+
+    def replay(self, recording: RecordedSteps, scenario: Scenario, **options: Any) -> Replay:
+        """Return the :func:`replay` of a recording under the timing settings of ``scenario``."""
+        simulator = self.get(scenario)
+        return replay(
+            recording, scenario, shortcuts=self._shortcuts, shared=self.shared, simulator=simulator, **options
+        )
+
+
+def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:
+    """Return the job of a scenario whose model is on the meta device."""
+    return build_job(scenario, configure_task(scenario, task, network_built=network_built), planned=True)
+
+
+def build_meta_task(scenario: Scenario) -> Task:
+    """Check that a scenario can be estimated, and build its model on the meta device."""
+    _check_plannable(scenario)
+    with translate_meta_errors(scenario):
+        if scenario.mesh.tensor == 1:
+            return build_workload(scenario, META)
+        task = build_tensor_parallel_task(scenario)
+    check_tensor_passes(scenario, task)
+    return task
+
+
+def _check_plannable(scenario: Scenario) -> None:
+    if not scenario.schedule.timeless:
+        raise InputError(
+            f"schedule.name: got {scenario.schedule.name!r}, which depends on message arrival order, so its workers "
+            "have no common steps to estimate; expected a schedule such as 'every_step' or 'gossip', or run a small "
+            "model instead"
+        )
+    check_size(scenario, planned=True)

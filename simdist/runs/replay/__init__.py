@@ -1,0 +1,1 @@
+"""The simulation of recorded operations on a network, which plans, retiming and searches share."""

@@ -1,0 +1,238 @@
+"""The recording and the replay of a run whose workers issue different operations."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import chain, zip_longest
+
+import numpy as np
+
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, split_wave_stages
+from simdist.communication.event_log import EventLog
+from simdist.communication.ledger import Ledger
+from simdist.engines.event.periodic_replay import PeriodicReplay, Skip, restore_skipped, split_at_receives
+from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
+from simdist.errors import DeadlockError
+from simdist.program.mesh_shape import MeshShape, parse_axis
+from simdist.results.io.repetition import Repetition
+from simdist.results.io.schemas import Column
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.replay.event_accounting import ReplayAccounting, build_ledger, is_transfer
+from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay, ReplayOptions, StepTimeline
+from simdist.runs.replay.repeated_waves import sum_useful_seconds
+from simdist.runs.timing_builders import build_collectives, build_compute, build_timeline
+from simdist.scenario.timing_config import HasTimingConfig
+from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.event.clock import EventClock
+from simdist.timing.event.reduced_clock import ReducedClock
+from simdist.timing.event.submissions import build_pattern_graph
+from simdist.timing.event.types import Event, MeshGroups
+from simdist.timing.event.worker_roles import AsymmetryError, WorkerRoles
+from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.overlap.barriers import has_known_barriers
+from simdist.timing.shared_results import SharedResults
+
+
+class EventSteps(RecordedSteps):
+    """Each worker's own operations."""
+
+    def __init__(self, log: EventLog) -> None:
+        self._log = log
+        #: The waves without their diagnostics.
+        self._waves = list(map(drop_diagnostics, log.waves))
+        self._roles: dict[Hashable, WorkerRoles | None] = {}
+
+    @property
+    def stored(self) -> EventLog:
+        return self._log
+
+    @cached_property
+    def busiest(self) -> int:
+        """The first of the workers that compute the most."""
+        flops = [sum(op.flops for op in wave if isinstance(op, ComputeOp)) for wave in self._log.waves]
+        totals = [sum(map(flops.__getitem__, issued)) for issued in self._log.wave_indices]
+        return totals.index(max(totals))
+
+    @cached_property
+    def busiest_ops(self) -> list[StepOps]:
+        stages = [split_wave_stages(wave) if wave else () for wave in self._waves]
+        steps = [tuple(chain.from_iterable(map(stages.__getitem__, own))) for own in self._split_steps(self.busiest)]
+        count = self.count_steps()
+        return steps[:count] + [()] * (count - len(steps))
+
+    def count_steps(self) -> int:
+        return max(sum(map(len, reports.values())) for reports in self._log.reports)
+
+    def count_first_operations(self) -> int:
+        _, waves = next(self._log.iter_steps(0))
+        return sum(len(self._log.waves[wave]) for wave in waves)
+
+    def identify_steps(self) -> Sequence[Hashable]:
+        workers = [
+            [tuple(filter(self._waves.__getitem__, waves)) for _, waves in self._log.iter_steps(worker)]
+            for worker in range(len(self._log.wave_indices))
+        ]
+        return list(zip_longest(*workers))
+
+    def repeat(self, repetition: Repetition) -> EventSteps:
+        if not repetition.added_steps:
+            return self
+        log = self._log
+        expanded = EventLog(len(log.wave_indices))
+        expanded.waves = log.waves
+        expanded.ended = log.ended
+        for worker, issued in enumerate(expanded.wave_indices):
+            *recorded, rest = self._split_steps(worker)
+            for step, waves in enumerate(repetition.expand_items(recorded), 1):
+                issued.extend(waves)
+                expanded.add_reports(worker, [(step, {})])
+            issued.extend(rest)
+        return EventSteps(expanded)
+
+    def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
+        if mesh.stages == 1:
+            return sum_useful_seconds(self.busiest_ops, model)
+        by_stage = []
+        for first in mesh.group("stages", 0):
+            program = [tuple(map(self._log.waves.__getitem__, waves)) for _, waves in self._log.iter_steps(first)]
+            by_stage.append(sum_useful_seconds(program, model, mesh.group("stage_workers", first)))
+        return math.fsum(by_stage) / len(by_stage)
+
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> EventReplay:
+        followed = self.busiest if options.follows else None
+        if not options.shortcuts:
+            return EventReplay(self._log, conditions, options, build_timeline(conditions, options.shared), followed)
+        shared = options.shared or SharedResults()
+        compute = build_compute(conditions)
+        # Measured times describe whole steps, and handles and streams connect a step's parts.
+        splits = has_known_barriers(conditions.overlap) and not self._has_sleeps
+        splits = splits and all(model.profile is None for model in (compute, *compute.by_worker))
+        network = conditions.network.network(conditions.workers)
+        mesh = conditions.mesh.shape.sizes
+
+        def run(roles: WorkerRoles | None) -> EventReplay:
+            collectives = build_collectives(conditions)
+            clock = ReducedClock(network, mesh, collectives, compute, conditions.overlap, shared.graphs, roles)
+            return EventReplay(self._log, conditions, options, clock, followed, splits)
+
+        try:
+            return run(self._find_roles(conditions, shared, splits, options.last_step))
+        except (AsymmetryError, DeadlockError):  # the message of a deadlock names all waiting workers
+            return run(None)
+
+    def _split_steps(self, worker: int) -> list[Sequence[int]]:
+        """Return the indices of the waves in each step of a worker, and then of those after its last step."""
+        steps = [waves for _, waves in self._log.iter_steps(worker)]
+        return [*steps, self._log.wave_indices[worker][sum(map(len, steps)) :]]
+
+    @cached_property
+    def _has_sleeps(self) -> bool:
+        return any(isinstance(op, SleepOp) for wave in self._waves for op in wave)
+
+    def _find_roles(
+        self, conditions: HasTimingConfig, shared: SharedResults, splits: bool, last_step: int | None
+    ) -> WorkerRoles | None:
+        key = conditions.mesh.shape, repr(conditions.overlap), splits, last_step
+        if key not in self._roles:
+            self._roles[key] = None
+            list_graphs = partial(self._list_graphs, conditions, shared, splits, last_step)
+            with suppress(AsymmetryError):
+                self._roles[key] = WorkerRoles(self._log, MeshGroups(conditions.mesh.shape.sizes), list_graphs)
+        return self._roles[key]
+
+    def _list_graphs(
+        self, conditions: HasTimingConfig, shared: SharedResults, splits: bool, last_step: int | None, worker: int
+    ) -> Iterator[StepGraph]:
+        """Yield the task graphs of a worker's steps, up to the one that it begins after ``last_step``."""
+        steps = self._split_steps(worker)
+        parts: dict[tuple[int, ...], StepOps] = {}
+        for indices in dict.fromkeys(map(tuple, steps[: None if last_step is None else last_step + 1])):
+            waves = tuple(filter(None, map(self._waves.__getitem__, indices)))
+            parts |= {tuple(map(id, part)): part for part in (split_at_receives(waves) if splits else [waves])}
+        for part in parts.values():
+            yield build_pattern_graph(part, conditions.overlap, shared.graphs)
+
+
+class EventReplay(Replay):
+    """The times of workers that advance on their own clocks.
+
+    Args:
+        followed: the worker of :attr:`timelines`, if any.
+        splits: see :class:`PeriodicReplay`, which is used with a :class:`ReducedClock`.
+    """
+
+    def __init__(
+        self,
+        log: EventLog,
+        conditions: HasTimingConfig,
+        options: ReplayOptions,
+        clock: EventClock,
+        followed: int | None,
+        splits: bool = False,
+    ) -> None:
+        self.network = clock.network
+        self._mesh = conditions.mesh.shape
+        self._followed = followed
+        self._skips: list[Skip] = []
+        self._symmetry = None
+        if isinstance(clock, ReducedClock):
+            accounting = ReplayAccounting(self._mesh, clock, options, followed, clock.members)
+            loop: StepReplay = PeriodicReplay(clock, accounting, log, accounting.events, splits, self._skips)
+            self._symmetry = clock.symmetry
+        else:
+            accounting = ReplayAccounting(self._mesh, clock, options, followed)
+            loop = StepReplay(clock, accounting, log)
+        try:
+            loop.run(complete=True, until=accounting.has_finished)
+        except DeadlockError:
+            if not options.is_cut_off:  # otherwise the workers wait for one that has failed
+                raise
+        accounting.finish(options.trace)
+        self._events = accounting.events
+        self._step_ends = accounting.ends
+        self._event_counts = accounting.event_counts
+        self._rows = accounting.rows
+        self.columns = {name: [row[name] for row in self._rows] for name in TIME_COLUMNS}
+
+    @cached_property
+    def ledger(self) -> Ledger:
+        events = (event for _, event in restore_skipped(self._events, self._skips, is_transfer))
+        return build_ledger(self._mesh, [event for event in events if event.step <= len(self._rows)], self._symmetry)
+
+    def list_ends(self) -> Column:
+        ends = np.zeros((len(self._rows), self._mesh.workers + 1))
+        ends[:, :-1] = [self._step_ends[row["step"]] for row in self._rows]
+        latest = ends.max(axis=1).tolist()
+        for _, event in restore_skipped(self._events, self._skips, is_transfer):
+            if event.step <= len(latest):
+                latest[event.step - 1] = max(latest[event.step - 1], event.end)
+        ends[:, -1] = latest
+        return ends
+
+    @cached_property
+    def timelines(self) -> list[StepTimeline]:
+        worker = self._followed
+        assert worker is not None, "the replay must follow a worker"
+        starts = [0.0, *(self._step_ends[step][worker] for step in range(1, len(self._event_counts) + 1))]
+        starts += [starts[-1]] * len(self._rows)  # the worker may have finished before the others
+        spans: dict[int, list[OpSpan]] = defaultdict(list)
+
+        def is_own(event: Event) -> bool:
+            return isinstance(event.op, CollectiveOp | ComputeOp) and worker in event.members
+
+        for index, event in restore_skipped(self._events, self._skips, is_own):
+            step = bisect_right(self._event_counts, index)
+            wave = event.places[event.members.index(worker)].wave
+            spans[step].append(OpSpan(wave, event.op, event.start - starts[step], event.end - starts[step]))
+        return [_build_timeline(spans[step], starts[step + 1] - starts[step]) for step in range(len(self._rows))]
+
+
+def _build_timeline(spans: list[OpSpan], seconds: float) -> StepTimeline:
+    spans.sort(key=lambda span: span.wave)
+    fused = {(op.axis, op.op, begin, end) for _, op, begin, end in spans if isinstance(op, CollectiveOp)}
+    return StepTimeline(spans, 0.0, seconds, Counter(parse_axis(axis)[0] for axis, *_ in fused))

@@ -1,0 +1,142 @@
+"""The recording and the replay of a run whose workers all issue the same operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+
+import numpy as np
+
+from simdist.communication.algorithms import Plan
+from simdist.communication.descriptors import StepOps
+from simdist.communication.ledger import Ledger
+from simdist.program.mesh_shape import MeshShape
+from simdist.results.io.operation_log import ProgramFile
+from simdist.results.io.repetition import Repetition
+from simdist.results.io.schemas import Column
+from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.lockstep.trace_export import StepTracer
+from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay, ReplayOptions, StepTimeline
+from simdist.runs.replay.repeated_waves import sum_useful_seconds
+from simdist.runs.timing_builders import build_step_simulator
+from simdist.scenario.timing_config import HasTimingConfig
+from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.graph.uniform_closed_form import is_uniform
+from simdist.timing.lockstep_clock import LockstepClock, collective_times
+from simdist.timing.step_time import StepTiming
+
+
+class LockstepSteps(RecordedSteps):
+    """The operations of each step, of which equal ones are usually the same object."""
+
+    def __init__(self, program: Sequence[StepOps]) -> None:
+        self._program = program
+
+    @cached_property
+    def stored(self) -> ProgramFile:
+        stored = ProgramFile()
+        for ops in self._program:
+            stored.add(ops)
+        return stored
+
+    @property
+    def busiest_ops(self) -> Sequence[StepOps]:
+        return self._program
+
+    def count_steps(self) -> int:
+        return len(self._program)
+
+    def count_first_operations(self) -> int:
+        return sum(map(len, self._program[0]))
+
+    def identify_steps(self) -> Sequence[Hashable]:
+        return self.stored.steps
+
+    def repeat(self, repetition: Repetition) -> LockstepSteps:
+        return LockstepSteps(repetition.expand_items(self._program))
+
+    def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
+        return sum_useful_seconds(self._program, model)
+
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> LockstepReplay:
+        return LockstepReplay(self._program[: options.last_step], conditions, options)
+
+
+class LockstepReplay(Replay):
+    """The times of lockstep steps.
+
+    Attributes:
+        times: the detailed times of each step.
+        plans: returns the algorithms of a step's collectives.
+    """
+
+    def __init__(
+        self,
+        program: Sequence[StepOps],
+        conditions: HasTimingConfig,
+        options: ReplayOptions,
+    ) -> None:
+        simulator = options.simulator or build_step_simulator(conditions, None, options.shared, options.shortcuts)
+        self._program = program
+        self._mesh = conditions.mesh.shape
+        self.network = simulator.network
+        self.plans: Callable[[StepOps], Sequence[Sequence[Plan]]] = simulator.plans
+        clock = options.after._clock if isinstance(options.after, LockstepReplay) else LockstepClock(simulator)
+        assert clock is not None
+        clock.change_mesh(simulator)
+        self._clock: LockstepClock | None = clock
+        self.times = list(map(clock.advance, program))
+        self.columns = {name: [getattr(times, name) for times in self.times] for name in TIME_COLUMNS}
+        if options.trace is not None:
+            tracer = StepTracer(options.trace, simulator)
+            for step, (ops, times) in enumerate(zip(program, self.times, strict=True), 1):
+                tracer.add(step, ops, times)
+
+    @cached_property
+    def ledger(self) -> Ledger:
+        ledger = Ledger(self._mesh, self.plans)
+        for step, (ops, times) in enumerate(zip(self._program, self.times, strict=True), 1):
+            ledger.defer_step(step, ops, partial(collective_times, ops, times))
+        return ledger
+
+    def list_ends(self) -> Column:
+        offsets = {timing: np.array([*timing.finish, timing.last_end]) for timing in self._list_timings()}
+        return np.array([times.start + offsets[times.timing] for times in self.times])
+
+    @cached_property
+    def timelines(self) -> list[StepTimeline]:
+        timelines: list[StepTimeline] = []
+        previous: StepTiming | None = None
+        for ops, times in zip(self._program, self.times, strict=True):
+            timing = times.timing
+            if timing is previous:
+                timelines.append(timelines[-1])
+                continue
+            spans = [
+                OpSpan(number, op, *interval)
+                for number, (wave, intervals) in enumerate(zip(ops, timing.waves, strict=True))
+                for op, interval in zip(wave, intervals, strict=True)
+            ]
+            # The slowest worker starts when it has finished the previous step.
+            start = max(previous.lag_after) if previous else 0.0
+            timelines.append(StepTimeline(spans, start, timing.duration, timing.collectives))
+            previous = timing
+        return timelines
+
+    def release(self) -> None:
+        """Keep each task's first start and last end and the chosen algorithms, but not the simulator's caches."""
+        plans = {key: self.plans(ops) for key, ops in {id(ops): ops for ops in self._program}.items()}
+        self.plans = lambda ops: plans[id(ops)]
+        self._clock = None
+        merged = {timing: _merge_workers(timing) for timing in self._list_timings()}
+        self.times = [replace(times, timing=merged[times.timing]) for times in self.times]
+
+    def _list_timings(self) -> set[StepTiming]:
+        return {times.timing for times in self.times}
+
+
+def _merge_workers(timing: StepTiming) -> StepTiming:
+    if is_uniform(timing.begin) and is_uniform(timing.end):
+        return replace(timing, begin=timing.begin[:, :1].copy(), end=timing.end[:, :1].copy())
+    return replace(timing, begin=timing.begin.min(axis=1, keepdims=True), end=timing.end.max(axis=1, keepdims=True))

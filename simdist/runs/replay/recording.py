@@ -1,0 +1,154 @@
+"""The interface of a recording, whether or not its workers ran in lockstep, and of its replay on one network."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from simdist.communication.descriptors import StepOps
+from simdist.communication.ledger import Ledger
+from simdist.network.network import Network
+from simdist.program.mesh_shape import MeshShape
+from simdist.results.io.operation_log import Recording
+from simdist.results.io.perfetto import PerfettoTrace
+from simdist.results.io.repetition import Repetition
+from simdist.results.io.schemas import Column
+from simdist.scenario.timing_config import HasTimingConfig
+from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.event.types import Op
+from simdist.timing.shared_results import SharedResults
+from simdist.timing.step_time import StepSimulator
+
+
+@dataclass(frozen=True)
+class ReplayOptions:
+    """What a replay simulates and may reuse.
+
+    Attributes:
+        shortcuts: whether equal micro-batches and symmetric workers stand for each other, where the simulation shows
+            that they can. Bytes stay the same, but times are rounded differently, so stored runs take no shortcuts.
+        shared: results from networks that differ from this one only in their link rates.
+        simulator: the step-time model of these settings, if it has already been built.
+        trace: receives the first steps. It needs a replay without shortcuts.
+        last_step: the step after which the replay may end.
+        is_cut_off: whether the recording may end in the middle of a step, as that of a stopped run does.
+        after: the lockstep replay that this one continues on another mesh.
+        follows: whether :attr:`Replay.timelines` will be read.
+    """
+
+    shortcuts: bool = False
+    shared: SharedResults | None = None
+    simulator: StepSimulator | None = None
+    trace: PerfettoTrace | None = None
+    last_step: int | None = None
+    is_cut_off: bool = False
+    after: Replay | None = None
+    follows: bool = False
+
+
+class OpSpan(NamedTuple):
+    """The start and end of one operation, in seconds from the start of its step."""
+
+    wave: int
+    op: Op
+    begin: float
+    end: float
+
+
+@dataclass(frozen=True, eq=False)
+class StepTimeline:
+    """One step of the busiest worker. Consecutive equal steps may share this object.
+
+    Attributes:
+        start, end: when the worker starts and ends the step, on the scale of ``spans``.
+        collectives: the number of sequential collectives on each mesh axis. Fused collectives count once.
+    """
+
+    spans: Sequence[OpSpan]
+    start: float
+    end: float
+    collectives: Mapping[str, int]
+
+
+class Replay(ABC):
+    """The times of a recording on one network. Everything but ``columns`` is derived when it is first read.
+
+    Attributes:
+        columns: the time columns of ``steps.parquet``.
+    """
+
+    columns: dict[str, list[float]]
+    network: Network
+
+    @property
+    def seconds(self) -> float:
+        """The time at which the last step ends."""
+        ends = self.columns["simulated_seconds"]
+        return ends[-1] if ends else 0.0
+
+    @property
+    def step_seconds(self) -> float:
+        """The mean duration of a step."""
+        return self.seconds / len(self.columns["simulated_seconds"])
+
+    @property
+    @abstractmethod
+    def ledger(self) -> Ledger:
+        """All transfers, with their times."""
+
+    @abstractmethod
+    def list_ends(self) -> Column:
+        """Return when each worker and the last transfer end each step; shape [steps, workers + 1]."""
+
+    @property
+    @abstractmethod
+    def timelines(self) -> list[StepTimeline]:
+        """The operations of the busiest worker in each step, with their times."""
+
+    def list_sent(self) -> list[int]:
+        """Return the bytes that all workers send in each step."""
+        by_step = self.ledger.sum_bytes_by_step()
+        return [by_step[step] for step in range(1, len(self.columns["simulated_seconds"]) + 1)]
+
+    def release(self) -> None:  # noqa: B027 - not abstract: a replay may hold nothing large
+        """Free the memory that only further simulation needs."""
+
+
+class RecordedSteps(ABC):
+    """The operations that the workers of a run issued, step by step."""
+
+    @property
+    @abstractmethod
+    def stored(self) -> Recording:
+        """The form in which ``program.json`` holds them."""
+
+    @property
+    @abstractmethod
+    def busiest_ops(self) -> Sequence[StepOps]:
+        """The operations in each step of the worker that computes the most."""
+
+    @abstractmethod
+    def count_steps(self) -> int:
+        """Return the number of steps that any worker completed."""
+
+    @abstractmethod
+    def count_first_operations(self) -> int:
+        """Return the number of operations in the first worker's first step."""
+
+    @abstractmethod
+    def identify_steps(self) -> Sequence[Hashable]:
+        """Return a key for each step that is equal for steps in which every worker issues the same operations."""
+
+    @abstractmethod
+    def repeat(self, repetition: Repetition) -> RecordedSteps:
+        """Return the recording in which the cycle of ``repetition`` is repeated."""
+
+    @abstractmethod
+    def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
+        """Return the seconds in forward and backward passes: the busiest worker's, or the mean of a pipeline's."""
+
+    @abstractmethod
+    def simulate(self, conditions: HasTimingConfig, options: ReplayOptions) -> Replay:
+        """Implement :func:`simdist.runs.replay.core.replay`."""
