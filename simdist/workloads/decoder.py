@@ -227,8 +227,13 @@ class DecoderTask(BaseDecoderTask):
 
     def initial(self) -> dict[str, Tensor]:
         """Return GPT-2's initialization: normal with std 0.02, divided by sqrt(2 * depth) for residual projections."""
+        specs = [spec for unit in self.units for spec in unit.params]
+        if self._device.type == "meta":
+            shapes = {spec.shape for spec in specs}
+            empty = {shape: torch.empty(shape, dtype=self._dtype, device=self._device) for shape in shapes}
+            return {spec.name: empty[spec.shape].detach() for spec in specs}
         params = {}
-        for spec in (spec for unit in self.units for spec in unit.params):
+        for spec in specs:
             if spec.role == "vector":
                 make = torch.ones if spec.name.endswith("weight") else torch.zeros
                 values = make(spec.shape, dtype=torch.float64, device=self._device)
