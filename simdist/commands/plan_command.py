@@ -18,12 +18,14 @@ from simdist.commands.plan_summary import (
 )
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
+from simdist.machine.forked_call import start_forked
 from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
+from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
@@ -79,7 +81,8 @@ def plan_command(
         from simdist.commands.plan_losses import import_command
 
         return import_command(points, out, tokens)
-    simulators = SimulatorCache()
+    # A saved plan has the times that `simdist retime` gives it, to the bit.
+    simulators = SimulatorCache(shortcuts=out is None)
     plan = _make_estimator(points, simulators)
     if out is None:
         plans = {name: plan(name) for name in points}
@@ -91,10 +94,21 @@ def plan_command(
         plans = _estimate_and_save(points, out, plan)
     labels = [estimate.scenario.label for estimate in plans.values()]
     titles = list(map(str, labels if all(labels) and len(set(labels)) == len(labels) else plans))
-    remedies = {name: find_remedy(estimate, simulators) for name, estimate in plans.items()}
+    if out is not None:
+        simulators = SimulatorCache()
     only, *others = plans.values()
     # Several plans are the user's own search, so no other layouts or sites are tried for them.
-    fit = None if others else fit_memory(only, simulators)
+    if others or only.memory.fits():
+        remedies = {name: find_remedy(estimate, simulators) for name, estimate in plans.items()}
+        fit = None if others else fit_memory(only, simulators)
+    else:
+        # The search for a layout takes about as long, so the remedy is found on another core.
+        wait = start_forked(lambda: (only.bottleneck, find_remedy(only, simulators)))
+        fit = fit_memory(only, simulators)
+        bottleneck, remedy = wait()
+        only = replace_lazily(only, bottleneck=bottleneck)
+        plans = dict.fromkeys(plans, only)
+        remedies = dict.fromkeys(plans, remedy)
     unhelpful = _review_sites(only.scenario, fit, simulators) if fit else None
     for title, (name, estimate) in zip(titles, plans.items(), strict=True):
         first, *details = summarize_plan(estimate, remedies[name], tokens, fit)
@@ -129,7 +143,7 @@ def plan_command(
             name: {
                 **estimate.to_dict(),
                 "days": None if tokens is None else estimate.count_days(tokens),
-                "remedy": (remedy := remedies[name]) and remedy._asdict(),
+                "remedy": (own := remedies[name]) and own._asdict(),
                 "memory_fit": fit and fit.to_dict(),
                 "unhelpful_sites": unhelpful and unhelpful._asdict(),
             }

@@ -37,6 +37,8 @@ from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScat
 from simdist.program.worker import PackFn, UsageHint
 
 META = torch.device("meta")
+#: The shapes that the dry runs of this process have computed.
+_SHAPES = MetaShapeCache()
 
 
 class MetaGradients:
@@ -74,11 +76,15 @@ class MetaOps(SingleWorkerOps):
         return make(self._index)
 
     def gradients(self, objective: Objective, params: Params, buffers: Params) -> MetaGradients:
-        gradients = {
-            name: torch.empty_like(x, dtype=objective.accumulation_dtype)
-            for name, x in params.items()
-            if objective.requires_grad(name)
-        }
+        gradients: dict[str, Tensor] = {}
+        by_shape: dict[Hashable, Tensor] = {}
+        with torch._C.DisableTorchFunction():
+            for name, x in params.items():
+                if objective.requires_grad(name):
+                    key = (x.shape, x.dtype) if x.is_meta else name
+                    if key not in by_shape:
+                        by_shape[key] = torch.empty_like(x, dtype=objective.accumulation_dtype)
+                    gradients[name] = by_shape[key]
         return MetaGradients(gradients, buffers, len(objective.tracked_params))
 
     def evaluate(self, judge: ValidationFn, params: Params, buffers: Params, batches: Sequence[Any]) -> Tensor:
@@ -95,7 +101,7 @@ class MetaOps(SingleWorkerOps):
 
 
 class MetaDescriptors:
-    """The descriptors of collectives on meta tensors, which are encoded once for each shape and codec.
+    """The descriptors and outputs of collectives on meta tensors, which are encoded once for each shape and codec.
 
     Args:
         encode: Returns the descriptors of a request.
@@ -103,26 +109,27 @@ class MetaDescriptors:
 
     def __init__(self, encode: Callable[[Collective], Sequence[CollectiveOp]]) -> None:
         self._encode = encode
-        #: By everything about a request but its tensor's name, and then by that name.
-        self._known: dict[Hashable, dict[str, Sequence[CollectiveOp]]] = {}
+        #: By everything about a request but its tensor's name: the output, and the descriptors under each name.
+        self._known: dict[Hashable, tuple[Tensor, dict[str, Sequence[CollectiveOp]]]] = {}
 
-    def describe(self, request: Collective) -> Sequence[CollectiveOp]:
-        """Return the descriptors of a request."""
-        x, label = request.tensor, request.label
+    def execute(self, request: Collective) -> tuple[Tensor, Sequence[CollectiveOp]]:
+        """Return an uninitialized output of a collective, and its descriptors."""
+        x = request.tensor
         with torch._C.DisableTorchFunction():
-            shape = (x.shape, x.dtype) if isinstance(x, Tensor) and x.is_meta else None
-        if shape is None:
-            return self._encode(request)
-        options = [value for name, value in vars(request).items() if name not in ("axis", "tensor", "label")]
-        coding = [value for name, value in vars(label).items() if name != "tensor"]
-        by_name = self._known.setdefault(
-            (type(request), request.axis.name, request.axis.size, shape, *options, *coding), {}
-        )
-        if not by_name:
-            by_name[label.tensor] = self._encode(request)
-        elif label.tensor not in by_name:
-            by_name[label.tensor] = [_rename_op(op, label.tensor) for op in next(iter(by_name.values()))]
-        return by_name[label.tensor]
+            if not x.is_meta:
+                return x.new_empty(collective_output_shape(request)), self._encode(request)
+            options = {**vars(request), "axis": request.axis.name, "tensor": x.shape, "label": x.dtype}
+        coding = {**vars(request.label), "tensor": request.axis.size}
+        key = type(request), *options.values(), *coding.values()
+        name = request.label.tensor
+        known = self._known.get(key)
+        if known is None:
+            known = self._known[key] = x.new_empty(collective_output_shape(request)), {name: self._encode(request)}
+        output, by_name = known
+        if name not in by_name:
+            by_name[name] = [_rename_op(op, name) for op in next(iter(by_name.values()))]
+        with torch._C.DisableTorchFunction():
+            return output.detach(), by_name[name]  # a program may reshape its own tensor in place
 
 
 def _rename_op(op: Any, tensor: str) -> Any:
@@ -144,7 +151,7 @@ class MetaResolver(Resolver):
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[Any], StepOps]:
         (wave,) = waves
         if not isinstance(wave, RepeatOffer):
-            answers, ops = resolve_wave(wave, self._execute)
+            answers, ops = resolve_wave(wave, self._descriptors.execute)
         elif iteration := wave.find_repeated(self._issued):
             answers = [(True,)]
             ops = tuple(self._issued[iteration]) * wave.count
@@ -156,9 +163,6 @@ class MetaResolver(Resolver):
     def finish(self) -> None:
         self._issued = []
 
-    def _execute(self, request: Collective) -> tuple[Tensor, Sequence[CollectiveOp]]:
-        return make_collective_output(request), self._descriptors.describe(request)
-
     def _encode(self, request: Collective) -> Sequence[CollectiveOp]:
         coder = self._wiring.coder(request, self.step)
         if isinstance(request, AllToAll):
@@ -166,13 +170,6 @@ class MetaResolver(Resolver):
             payload = coder.encode(coder.slices(request.tensor, 0), GroupRanks([0]), slices=1)
             return coder.ops(PayloadSize.of(request.tensor, 0, payload_bytes(payload)))
         return self._groups.start_collective([request], coder).ops
-
-
-def make_collective_output(request: Collective) -> Tensor:
-    """Return an uninitialized tensor like a rank's output of a collective."""
-    with torch._C.DisableTorchFunction():
-        output: Tensor = request.tensor.new_empty(collective_output_shape(request))
-    return output
 
 
 def collective_output_shape(request: Collective) -> tuple[int, ...]:
@@ -210,31 +207,26 @@ class MetaRandomMode(TorchFunctionMode):
         read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
     """
 
-    def __init__(self, shapes: MetaShapeCache | None = None) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.read = False
-        self._shapes = shapes or MetaShapeCache()
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         self.read |= func in VALUE_READS
         if not kwargs:
-            return func(*args) if func in self._shapes.bypassed else self._shapes.call(func, args, {})
+            return func(*args) if func in _SHAPES.bypassed else _SHAPES.call(func, args, {})
         options = dict(kwargs)
         if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
             options["device"] = META
-        return self._shapes.call(func, args, options)
+        return _SHAPES.call(func, args, options)
 
 
 @contextmanager
-def meta_random_mode(shapes: MetaShapeCache | None = None) -> Iterator[MetaRandomMode]:
-    """Make ``simdist.program.random`` and codec noise return meta tensors within the context.
-
-    Args:
-        shapes: The cache of earlier dry runs, if any.
-    """
-    with MetaRandomMode(shapes) as mode:
+def meta_random_mode() -> Iterator[MetaRandomMode]:
+    """Make ``simdist.program.random`` and codec noise return meta tensors within the context."""
+    with MetaRandomMode() as mode:
         yield mode
 
 

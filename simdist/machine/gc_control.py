@@ -8,18 +8,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _NEVER = 2**30
+#: The ``young_threshold`` of plans, whose tensors have no storage.
+PLAN_THRESHOLD = 50_000
 
 
 @contextmanager
-def disable_full_gc() -> Iterator[None]:
+def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
     """Disable full garbage collections within the context, while still collecting the young generations.
 
     A full collection scans all live objects, which during a step include every worker coroutine and its state. With
     4,096 workers, this took a third of the step time. Few of those objects are alive between steps. Short-lived cycles,
     such as those in a worker's forward and backward pass, are still collected promptly.
+
+    Args:
+        young_threshold: the allocations between two young collections, for code whose cycles hold little memory.
     """
     young, middle, old = gc.get_threshold()
-    gc.set_threshold(young, middle, _NEVER)
+    gc.set_threshold(young_threshold or young, middle, _NEVER)
     try:
         yield
     finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from functools import cached_property
 from numbers import Real
 from typing import Any, NamedTuple, TypeAlias
@@ -21,6 +21,9 @@ from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
 
 _LOOPBACK = Route((), 0.0)
+#: By nodes, edges and routing policy. A search over bandwidths builds many networks with the same routes.
+_recent_finders: dict[Hashable, RouteFinder] = {}
+_MAX_RECENT_FINDERS = 3
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
@@ -111,10 +114,16 @@ class Network:
                 2 * data["latency"] >= LONG_ROUND_TRIP_SECONDS and not {one, other} & host_nodes
             )
         self._routing = routing
-        self._paths = RouteFinder(graph, link_of, routing, ecmp_seed)
         self._overhead = settings.message_overhead
         self._window_over = settings.window_over
         self.first_window = settings.first_window
+        edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
+        layout = tuple(graph), edges, routing, ecmp_seed
+        if layout not in _recent_finders:
+            if len(_recent_finders) >= _MAX_RECENT_FINDERS:
+                del _recent_finders[next(iter(_recent_finders))]
+            _recent_finders[layout] = RouteFinder(graph, link_of, routing, ecmp_seed)
+        self._paths = _recent_finders[layout]
         self._routes: dict[tuple[str, str], Route] = {}  # by pair of hosts
 
     @property
@@ -197,6 +206,8 @@ def _capacities(graph: nx.DiGraph[str], duplex: str) -> tuple[list[str], Floats,
 
 def _require_number(link: dict[str, Any], key: str, where: str) -> float:
     value = link.get(key)
+    if type(value) is float and math.isfinite(value):  # checking for an abstract class is slow
+        return value
     if isinstance(value, bool) or not isinstance(value, Real) or not math.isfinite(value):
         raise InputError(f"got {key} {value!r} on {where}; expected a number")
     return float(value)

@@ -170,15 +170,19 @@ class RouteFinder:
             min((cost + direct[near] for near, cost in steps), default=math.inf) for steps in self._entering
         ]
         self._destinations: dict[int, _Destination] = {}
+        self._routes: dict[tuple[str, str], tuple[tuple[int, ...], float]] = {}
 
     def route(self, source: str, target: str) -> tuple[tuple[int, ...], float]:
         """Return the link indices from one node to another and their total latency in seconds, correctly rounded.
 
         A path must exist; :class:`simdist.network.network.Network` checks that all hosts are connected.
         """
-        path = self.path(source, target)
-        hops = list(pairwise(path))
-        return tuple(map(self._links.__getitem__, hops)), math.fsum(map(self._latency.__getitem__, hops))
+        route = self._routes.get((source, target))
+        if route is None:
+            hops = list(pairwise(self.path(source, target)))
+            latency = math.fsum(map(self._latency.__getitem__, hops))
+            route = self._routes[source, target] = tuple(map(self._links.__getitem__, hops)), latency
+        return route
 
     def path(self, source: str, target: str) -> tuple[str, ...]:
         """Return the nodes on the route from ``source`` to ``target``, including both."""

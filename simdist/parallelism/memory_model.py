@@ -221,7 +221,7 @@ class MemoryTracker:
 
     def _size(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's unsharded parameters, including padding."""
-        return float(sum(piece.size for piece in unit.pieces) * self._shards * self._widths.working)
+        return float(unit.shard_numel * self._shards * self._widths.working)
 
     def _grad_numel(self, unit: UnitLayout) -> float:
         """Return the number of gradient elements in a unit, including padding."""

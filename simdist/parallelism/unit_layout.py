@@ -37,6 +37,9 @@ class Piece:
     reached: bool = True
     dim: int = 0
 
+    def __hash__(self) -> int:
+        return hash(self.name)  # buffers are keys of dicts in every step
+
     @property
     def full_shape(self) -> tuple[int, ...]:
         """Shape of the parameter in the model."""
@@ -126,7 +129,15 @@ class UnitLayout:
     forward_flops: float = 0.0
     backward_flops: float = 0.0
 
-    @property
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    @cached_property
+    def shard_numel(self) -> int:
+        """Number of elements in one shard of the unit's parameters, including padding."""
+        return sum(piece.size for piece in self.pieces)
+
+    @cached_property
     def numel(self) -> int:
         """Number of elements in the unit's full parameters, excluding padding."""
         return sum(prod(piece.shape) for piece in self.pieces)

@@ -15,6 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 _PLAIN_TYPES = {bool, int, float, str, type(None), torch.dtype, torch.device, torch.layout, torch.memory_format}
 _SEQUENCE_TYPES = {tuple, list, torch.Size}
+_MAX_RESULTS = 2**16
 
 
 class _UncacheableError(Exception):
@@ -66,6 +67,8 @@ class MetaShapeCache:
         tensors = result if is_tuple else (result,)
         # Without a meta argument, the device could have come from a ``torch.device`` context.
         if any(x.is_meta for x in inputs) or kwargs.get("device") is not None:
+            if len(self._results) >= _MAX_RESULTS:
+                self._results.clear()
             if _are_new(tensors, inputs):
                 self._results[key] = type(result), tuple(_Output(x.shape, x.stride(), x.dtype) for x in tensors)
             elif inputs:
@@ -86,7 +89,10 @@ class EagerDispatchMode(TorchDispatchMode):
 
 
 class MetaShapeMode(EagerDispatchMode):
-    """Dispatch mode that caches operators on meta tensors, for passes with autograd. Enter it before other modes."""
+    """Dispatch mode that caches operators on meta tensors, for passes with autograd. Enter it before other modes.
+
+    It may be entered repeatedly, and keeps its cache.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,7 +108,12 @@ def _describe(value: Any, tensors: list[Tensor], below_autograd: bool) -> Hashab
     if kind in _PLAIN_TYPES:
         return kind, value  # 1, 1.0 and True are equal, but promote differently
     if kind in _SEQUENCE_TYPES:
-        return kind, *[_describe(item, tensors, below_autograd) for item in value]
+        described: list[Hashable] = [kind]
+        previous = value
+        for item in value:  # the blocks of a dry run share their tensors
+            described.append(described[-1] if item is previous else _describe(item, tensors, below_autograd))
+            previous = item
+        return tuple(described)
     # A real tensor could be a mask or a list of sizes, unless it is a floating-point scalar such as a step counter.
     if _is_plain(value, below_autograd) and (value.is_meta or (value.ndim == 0 and value.is_floating_point())):
         tensors.append(value)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TypeAlias
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -112,7 +113,14 @@ class _PreparedStep:
     @cached_property
     def sections(self) -> tuple[tuple[slice, StepGraph], ...]:
         """The task graph, split at barriers into sequential sections."""
-        return tuple(split_at_barriers(self.costs.graph))
+        graph = self.costs.graph
+        if graph not in _sections:
+            _sections[graph] = tuple(split_at_barriers(graph))
+        return _sections[graph]
+
+
+#: Networks that differ only in their rates share their graphs.
+_sections: WeakKeyDictionary[StepGraph, tuple[tuple[slice, StepGraph], ...]] = WeakKeyDictionary()
 
 
 class StepSimulator:
@@ -150,7 +158,7 @@ class StepSimulator:
         self._exact = exact
         self.planner = AlgorithmSelector(network, mesh, collectives)
         self._times = CollectiveTimer(network, self.planner, None if shared is None else shared.durations)
-        self._graphs = (shared or SharedResults()).graphs
+        self._shared = shared or SharedResults()
         self._contention = ContentionModel(network, self.planner, compute)
         self._prepared: dict[StepOps, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
@@ -233,7 +241,7 @@ class StepSimulator:
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        graph = build_graph(step, self._overlap, self._graphs)
+        graph = build_graph(step, self._overlap, self._shared.graphs)
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in costs.graph.tasks:
@@ -284,7 +292,16 @@ class StepSimulator:
         return ClosedFormEvaluator(graph, self.planner.groups, self._times, seconds, lag, clock).run()
 
     def _replay(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
-        return FlowReplay(graph, self.network, self.planner, seconds, lag, clock, lump=not self._exact).run()
+        return FlowReplay(
+            graph,
+            self.network,
+            self.planner,
+            seconds,
+            lag,
+            clock,
+            lump=not self._exact,
+            symmetries=self._shared.symmetries,
+        ).run()
 
     def _cache_timing(self, key: tuple[object, ...], timing: StepTiming) -> None:
         self._cached_elements += 2 * timing.begin.size + len(timing.graph.step)

@@ -17,7 +17,7 @@ from torch import Tensor
 from simdist.communication.descriptors import SendOp
 from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
-from simdist.engines.dry_run import MetaDescriptors, MetaRandomMode, make_collective_output, make_meta_worker
+from simdist.engines.dry_run import MetaDescriptors, MetaRandomMode, make_meta_worker
 from simdist.engines.event.payloads import (
     decode_message,
     describe_collective,
@@ -215,7 +215,8 @@ class EventDryRun:
 
     def _resolve(self, request: Request) -> tuple[Any, Any]:
         if isinstance(request, COLLECTIVES):
-            return self._descriptors.describe(request)[0], make_collective_output(request)
+            output, (op,) = self._descriptors.execute(request)
+            return op, output
         return describe_local(request), None
 
 

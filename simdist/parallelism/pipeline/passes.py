@@ -124,14 +124,25 @@ class StagePasses:
         def load(number: int) -> MicroBatch:
             return self._load(worker, number, data_shard, like.is_meta)
 
-        # Between warm-up and cool-down, each iteration is one forward and one backward pass.
-        steady = RepeatedLoop(worker, options.flushes and type(link) is PlainLink and job.task.scale_costs is None)
+        # After a warm-up of forward passes, each iteration has both passes, and in the cool-down only a backward pass.
+        is_regular = options.flushes and type(link) is PlainLink and job.task.scale_costs is None
+        warm_up, steady, cool_down = (RepeatedLoop(worker, is_regular) for _ in range(3))
         for number in range((step - 1) * count, step * count):
-            if await steady.skips(horizon - stage.in_flight + 1 - number):
+            remaining = horizon - stage.in_flight + 1 - number
+            if await steady.skips(remaining):
                 if number in options.graphs:
                     options.graphs[number + len(waiting)] = options.graphs.pop(number)
                 continue
-            while (ahead := number + len(waiting)) < min(number + stage.in_flight, horizon):
+            if remaining <= 0 and waiting and await cool_down.skips(horizon - number):
+                del waiting[0]
+                options.graphs.pop(number, None)
+                continue
+            while (ahead := number + len(waiting)) < (limit := min(number + stage.in_flight, horizon)):
+                if number == (step - 1) * count and await warm_up.skips(limit - ahead):
+                    waiting.append(waiting[-1])
+                    if ahead - 1 in options.graphs:
+                        options.graphs[ahead] = options.graphs[ahead - 1]
+                    continue
                 if ahead % count == 0:
                     await tied_weights.lend_weights(worker, stage, local)
                     borrowed = await tied_weights.borrow_weights(worker, stage)

@@ -107,11 +107,11 @@ class Bottleneck:
 
 
 def find_bottleneck(plan: TimedSteps, shared: SharedResults | None = None) -> Bottleneck:
-    """Find what limits the step time of ``plan``, reusing the task graphs in ``shared``."""
-    graphs = (shared or SharedResults()).graphs
+    """Find what limits the step time of ``plan``, reusing the results in ``shared`` from its network at other rates."""
+    shared = shared or SharedResults()
 
-    def retime(scenario: Scenario) -> float:
-        return retime_step(plan, scenario, SharedResults(graphs))
+    def retime(scenario: Scenario, only_rates: bool = True) -> float:
+        return retime_step(plan, scenario, shared if only_rates else SharedResults(shared.graphs))
 
     topology = plan.scenario.network
     rates = {"bandwidth": topology.bandwidth, **get_other_rate_settings(topology)}
@@ -170,7 +170,7 @@ def _find_limiting_rate(plan: TimedSteps, retime: Callable[[Scenario], float] | 
 
 
 def _find_limit(
-    plan: TimedSteps, list_links: Callable[[], Iterator[str]], retime: Callable[[Scenario], float]
+    plan: TimedSteps, list_links: Callable[[], Iterator[str]], retime: Callable[..., float]
 ) -> tuple[Limit, str | None]:
     """Return the constraint whose removal saves the most time, and its link setting if it is a bandwidth."""
     scenario, step, exposed = plan.scenario, plan.step_seconds, plan.split["exposed_comm_seconds"]
@@ -179,7 +179,7 @@ def _find_limit(
 
     @cache
     def retime_instantly() -> float:
-        return retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}))
+        return retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}), only_rates=False)
 
     # If a pipeline's bubbles are most of the exposed time, no change of the network can save as much.
     if scenario.mesh.stages > 1 and retime_instantly() - plan.split["compute_seconds"] > exposed / 2:
@@ -191,13 +191,17 @@ def _find_limit(
         if savings["bandwidth", key] >= exposed / 2:
             return "bandwidth", key
     unlimited = change_network(scenario, window=UNLIMITED_WINDOW)
-    instant = retime_instantly()
-    savings["window", None] = step - retime(unlimited)
-    unthrottled = retime(change_network(unlimited, speed=UNLIMITED_SPEED))
+    savings["window", None] = step - retime(unlimited, only_rates=False)
     # Link rates and the window hide each other if they are close, so the tightest is credited with their joint saving.
-    savings[max(savings, key=savings.__getitem__)] = step - unthrottled
-    savings["latency", None] = unthrottled - instant
-    savings["waiting", None] = instant - plan.split["compute_seconds"]
+    tightest = max(savings, key=savings.__getitem__)
+    if savings[tightest] > exposed / 2:  # latency and waiting together are the rest
+        return tightest
+    unthrottled = retime(change_network(unlimited, speed=UNLIMITED_SPEED), only_rates=False)
+    savings[tightest] = step - unthrottled
+    if savings[tightest] > exposed / 2:
+        return tightest
+    savings["latency", None] = unthrottled - retime_instantly()
+    savings["waiting", None] = retime_instantly() - plan.split["compute_seconds"]
     return max(savings, key=savings.__getitem__)
 
 

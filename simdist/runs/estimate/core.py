@@ -17,7 +17,7 @@ from typing import Any
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
 from simdist.communication.ledger import Ledger
-from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.results.io.operation_log import Op, Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
 from simdist.runs.estimate.batch_split import count_micro_batches
@@ -236,7 +236,7 @@ class RunEstimate:
         }
 
 
-@disable_full_gc()
+@disable_full_gc(PLAN_THRESHOLD)
 def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Estimate the first ``scenario.steps`` steps without training, allocating tensors or drawing random numbers.
 
@@ -302,7 +302,7 @@ def _list_largest_parameters(unit: Unit) -> tuple[str, ...]:
     return tuple(name for name, size in sizes.items() if 20 * size >= total) or (unit.name,)
 
 
-@disable_full_gc()
+@disable_full_gc(PLAN_THRESHOLD)
 def estimate_step_seconds(scenario: Scenario, simulators: SimulatorCache | None = None) -> float:
     """Return ``plan(scenario).step_seconds``, without estimating memory."""
     simulators = simulators or SimulatorCache()

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from functools import cache
-from typing import Any
+from collections import deque
+from collections.abc import Sequence
+from contextlib import nullcontext
+from functools import cache, partial
+from typing import Any, NamedTuple
 
+import torch
+
+from simdist.compute_types import Checkpointing
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
-from simdist.program.meta_shape_cache import MetaShapeCache
+from simdist.program.meta_shape_cache import MetaShapeMode
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.estimate.memory import FootprintFn
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
@@ -22,11 +28,28 @@ from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
-from simdist.workloads.workload import Task
+from simdist.workloads.decoder import Decoder
+from simdist.workloads.workload import Footprint, Task
+
+
+class _Model(NamedTuple):
+    settings: object
+    task: Task
+    footprints: FootprintFn
+
+
+#: The latest built-in decoders of this process. Other models depend on files and code, which may change between plans.
+_decoders = deque[_Model](maxlen=16)
+_OPERATOR_SHAPES = MetaShapeMode()
+
+
+def _measure_decoder(task: Task, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
+    with _OPERATOR_SHAPES:
+        return task.footprints(dtype, checkpointing)
 
 
 class SimulatorCache:
-    """Work that estimates share: their models, shape computations, and the latest step-time model.
+    """Work that estimates share: their models and the latest step-time model.
 
     Args:
         shortcuts: whether equal blocks, micro-batches and workers stand for each other. Without them, times are
@@ -34,29 +57,33 @@ class SimulatorCache:
     """
 
     def __init__(self, shortcuts: bool = True) -> None:
-        self.shapes = MetaShapeCache()
         #: The task graphs and collective durations of the latest step-time model.
         self.shared = SharedResults()
         self._shortcuts = shortcuts
         self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
-        self._models: list[tuple[object, Task, FootprintFn]] = []
+        self._models: list[_Model] = []
+        self._recorded: tuple[tuple[Scenario, Task], tuple[Job, StepEstimates]] | None = None
 
     def get_task(self, scenario: Scenario) -> Task:
         """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
         split = scenario.mesh.tensor, scenario.mesh.sequence_parallel
         settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
-        for known, task, _ in self._models:
-            if known == settings:
+        is_decoder = type(scenario.workload) is Decoder
+        models = _decoders if is_decoder else self._models
+        for model in models:
+            if model.settings == settings:
                 _check_plannable(scenario)
-                check_tensor_passes(scenario, task)
-                return task
-        task = build_meta_task(scenario)
-        self._models.append((settings, task, cache(task.footprints)))
+                check_tensor_passes(scenario, model.task)
+                return model.task
+        with _OPERATOR_SHAPES if is_decoder else nullcontext():
+            task = build_meta_task(scenario)
+        footprints = partial(_measure_decoder, task) if is_decoder else task.footprints
+        models.append(_Model(settings, task, cache(footprints)))
         return task
 
     def get_footprints(self, task: Task) -> FootprintFn:
         """Return ``task.footprints``, cached if the task comes from :meth:`get_task`."""
-        return next((measure for _, known, measure in self._models if known is task), task.footprints)
+        return next((model.footprints for model in (*self._models, *_decoders) if model.task is task), task.footprints)
 
     def get(self, scenario: Scenario) -> StepSimulator:
         """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
@@ -68,11 +95,13 @@ class SimulatorCache:
 
     def record(self, scenario: Scenario, task: Task) -> tuple[Job, StepEstimates]:
         """Return the job of a scenario, and the operations of its steps from a dry run."""
+        if self._recorded is not None and self._recorded[0] == (scenario, task):  # as after a check of its memory
+            return self._recorded[1]
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)
-        if scenario.lockstep:
-            return job, estimate_uniform_steps(scenario, job, self.shapes, self._shortcuts)
-        return job, estimate_per_worker_steps(scenario, job, self._shortcuts)
+        estimate = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
+        self._recorded = (scenario, task), (job, estimate(scenario, job, self._shortcuts))
+        return self._recorded[1]
 
     def replay(self, recording: RecordedSteps, scenario: Scenario, **options: Any) -> Replay:
         """Return the :func:`replay` of a recording under the timing settings of ``scenario``."""

@@ -52,30 +52,48 @@ class MemoryFit(NamedTuple):
 
 
 class _Probe(NamedTuple):
-    """What the search needs of a layout's dry run, and its estimate if it has been timed already."""
+    """What the search needs of a layout's dry run."""
 
     scenario: Scenario
     memory: PeakMemory
     held: Sequence[Mapping[str, float]]
     ops: Sequence[StepOps]
-    plan: RunEstimate | None = None
 
 
 def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
     if estimate.memory.fits():
         return _describe_plan({}, estimate)
-    scenario, mesh = estimate.scenario, estimate.scenario.mesh
+    return _search_layouts(_Probe(estimate.scenario, estimate.memory, estimate.held, estimate.ops), simulators)
+
+
+def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunEstimate, MemoryFit]:
+    """Return the estimate in the layout of :func:`fit_memory`, or as configured if none fits, and that search's result.
+
+    Raises:
+        InputError: if the scenario cannot be planned.
+    """
+    probe = _probe_memory(scenario, simulators)
+    if probe.memory.fits():
+        estimate = plan(scenario, simulators)
+        return estimate, _describe_plan({}, estimate)
+    fit = _search_layouts(probe, simulators)
+    return fit.plan or plan(scenario, simulators), fit
+
+
+def _search_layouts(probe: _Probe, simulators: SimulatorCache) -> MemoryFit:
+    scenario = probe.scenario
+    mesh = scenario.mesh
     # With one replica, a method that acts between replicas would no longer be that method.
     merges_all = scenario.schedule.averages_exactly and scenario.compression.replicas is None
     factors = [n for n in range(2, mesh.replicas + merges_all) if mesh.replicas % n == 0]
     # Merging n replicas divides their state by at most n. The largest is always tried, to report what is missing.
-    state = sum(estimate.memory.held.values())
-    factors = [n for n in factors if state / n < (estimate.memory.device or 0.0) or n == factors[-1]]
+    state = sum(probe.memory.held.values())
+    factors = [n for n in factors if state / n < (probe.memory.device or 0.0) or n == factors[-1]]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # these would concern settings that the user did not give
-        probe = _Probe(scenario, estimate.memory, estimate.held, estimate.ops, estimate)
-        found = [_describe_plan({}, estimate), *_vary_passes(scenario, {}, probe, simulators)]
+        found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
+        found += _vary_passes(scenario, {}, probe, simulators)
         for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
             if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
                 found += _merge_replicas(scenario, axis, factors, simulators)
@@ -136,9 +154,7 @@ def _vary_passes(
                 if not memory.fits(mode):
                     yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
                     continue
-                changed = change_plan(scenario, settings)
-                known = probe.plan if changed == probe.scenario else None
-                fit = _describe_plan(settings, known or plan(changed, simulators))
+                fit = _describe_plan(settings, plan(change_plan(scenario, settings), simulators))
                 yield fit
                 if fit.plan:
                     fitting.append((index, reduces_each))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
-from simdist.runs.estimate.core import RunEstimate, build_meta_task, build_planned_job
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache, build_planned_job
 from simdist.runs.estimate.model_argument import DEFAULT_SCENARIO
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
 
@@ -35,7 +35,7 @@ def list_plan_notes(
         # Estimates that differ only in speeds have the same transfers.
         method = repr({**dict(scenario), "network": scenario.network.collectives, "compute": None})
         if keys and method not in reviewed:
-            job = build_planned_job(scenario, build_meta_task(scenario), network_built=True)
+            job = build_planned_job(scenario, SimulatorCache().get_task(scenario), network_built=True)
             reviewed[method] = review_transfers(scenario, job, keys, planned=True)
         notes.append((scenario, merge_notes(estimate.notes, reviewed.get(method, ()))))
     return drop_shared_notes(notes)

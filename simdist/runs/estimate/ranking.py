@@ -13,11 +13,11 @@ from typing import Any, NamedTuple, TypeAlias
 
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
-from simdist.machine.gc_control import disable_full_gc
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.candidates import BASELINE, Candidate, list_candidates
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
-from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
+from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory, plan_in_memory
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
@@ -154,7 +154,7 @@ class Ranking:
         }
 
 
-@disable_full_gc()
+@disable_full_gc(PLAN_THRESHOLD)
 def rank_methods(
     scenario: Scenario,
     utilization: float = DEFAULT_UTILIZATION,
@@ -175,8 +175,7 @@ def rank_methods(
     started: list[tuple[Candidate, RunEstimate, MemoryFit, Callable[[], _Analysis]]] = []
     left_out: dict[str, str] = {}
 
-    def start_analysis(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit | None = None) -> RunEstimate:
-        fit = fit or fit_memory(estimate, simulators)
+    def start_analysis(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
         estimate = fit.plan or estimate
         if on_plan is not None:
             on_plan(candidate.label, estimate)
@@ -187,12 +186,12 @@ def rank_methods(
 
     plain = plan(base, simulators)
     first, *others = list_candidates(base, plain.global_batch)
-    baseline, scenarios = start_analysis(first, plain), {first.label: base}
+    baseline, scenarios = start_analysis(first, plain, fit_memory(plain, simulators)), {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                start_analysis(candidate, plan(varied, simulators))
+                start_analysis(candidate, *plan_in_memory(varied, simulators))
                 scenarios[candidate.label] = varied
         except InputError as error:
             left_out[candidate.label] = str(error)

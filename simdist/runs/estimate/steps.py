@@ -28,7 +28,6 @@ from simdist.schedules.schedule import schedules
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 
 if TYPE_CHECKING:
-    from simdist.program.meta_shape_cache import MetaShapeCache
     from simdist.scenario import Scenario
     from simdist.schedules import Job
 
@@ -66,13 +65,10 @@ class StepEstimates(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def estimate_uniform_steps(
-    scenario: Scenario, job: Job, shapes: MetaShapeCache | None = None, shortcuts: bool = True
-) -> StepEstimates:
+def estimate_uniform_steps(scenario: Scenario, job: Job, shortcuts: bool = True) -> StepEstimates:
     """Record each step's operations by running one worker, for runs where all workers do the same.
 
     Args:
-        shapes: the shape computations of earlier dry runs.
         shortcuts: whether equal blocks and micro-batches are executed only once.
     """
     wiring = build_wiring(scenario)
@@ -84,7 +80,7 @@ def estimate_uniform_steps(
     ops: list[StepOps] = []
     with (
         translate_meta_errors(scenario),
-        meta_random_mode(shapes) as watched,
+        meta_random_mode() as watched,
         make_meta_engine(program, mesh, wiring, seed, shortcuts) as engine,
     ):
         structure = _state_structure(engine.states)

@@ -69,25 +69,33 @@ class ScalarScheduler:
     """:class:`VectorizedScheduler` for a single worker, with bitwise the same results."""
 
     def __init__(self) -> None:
-        #: The (start, end) of each scheduled task, in the order added, and the latest end up to each of them.
+        #: The (start, end) of each scheduled task, ordered by start, and the latest end up to each of them.
         self._spans: list[tuple[float, float]] = []
         self._latest: list[float] = []
 
     def add(self, ready: float, seconds: float) -> tuple[float, float]:
         """Schedule a task that is ready at ``ready`` and return its start and end times."""
-        begin, end = ready, ready + seconds
-        if seconds:
-            last = self._latest[-1] if self._latest else end
-            if self._latest and last > ready:
-                begin, end = self._fill_gaps(ready, seconds)
-            self._spans.append((begin, end))
-            self._latest.append(max(last, end))
+        if not seconds:
+            return ready, ready
+        spans, latest = self._spans, self._latest
+        if not latest or latest[-1] <= ready:
+            spans.append((ready, ready + seconds))
+            latest.append(ready + seconds)
+            return spans[-1]
+        begin, end = self._fill_gaps(ready, seconds)
+        index = bisect_right(spans, begin, key=itemgetter(0))
+        spans.insert(index, (begin, end))
+        latest.insert(index, latest[index - 1] if index else end)
+        overtaken = bisect_right(latest, end, index)
+        latest[index:overtaken] = [end] * (overtaken - index)
         return begin, end
 
     def _fill_gaps(self, ready: float, seconds: float) -> tuple[float, float]:
-        spans = [span for span in self._spans[bisect_right(self._latest, ready) :] if span[1] > ready]
         at, remaining, begin = ready, seconds, None
-        for busy, free in sorted(spans, key=itemgetter(0)):
+        for index in range(bisect_right(self._latest, ready), len(self._spans)):
+            busy, free = self._spans[index]
+            if free <= ready:
+                continue
             idle = busy - at
             if begin is None and idle > TIME_RTOL * busy:
                 begin = at

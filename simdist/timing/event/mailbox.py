@@ -8,10 +8,12 @@ the previous one has left; a library that waits for receives sends them one at a
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import NamedTuple
 
 from simdist.communication.descriptors import ReceiveOp, SendOp
@@ -128,7 +130,6 @@ class Mailbox:
         receivers, self._to_match = sorted(worker for worker in self._to_match if worker in self._receiving), set()
         for receiver in receivers:
             delivered = self._delivered[receiver]
-            delivered.sort(key=lambda entry: entry[:2])
             for receive in self._receiving.pop(receiver):
                 match = next((entry for entry in delivered if receive.op.matches(entry[1], entry[2].op.tag)), None)
                 if match is not None:
@@ -189,6 +190,6 @@ class Mailbox:
         channel = self._channels[source, target, message.op.tag]
         while channel and channel[0].arrived:
             ready = channel.popleft()
-            self._delivered[target].append((now, source, ready))
+            insort(self._delivered[target], (now, source, ready), key=itemgetter(0, 1))
             self._to_match.add(target)
             ready.delivered(ready.departure)

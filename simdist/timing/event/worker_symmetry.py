@@ -22,7 +22,15 @@ from simdist.timing.collectives.segments import SegmentPipeline
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.event.worker_roles import AsymmetryError, Channel, Transfer, WorkerRoles
-from simdist.timing.graph.symmetry import Colors, RankPairs, assign_colors, find_first_of_color, hash_colors, refine
+from simdist.timing.graph.symmetry import (
+    Colors,
+    RankPairs,
+    assign_colors,
+    find_first_of_color,
+    hash_colors,
+    list_patterns,
+    refine,
+)
 
 #: The only message of a channel between a sender and a receiver.
 _ONE_MESSAGE: RankPairs = ((0, 1),)
@@ -121,10 +129,9 @@ class WorkerSymmetry:
             op, size, root = transfer
             rounds = build_timed_rounds(plan, op, size, len(channel.members), root)
             patterns: dict[RankPairs, None] = {}
-            for sent in filter(None, (sent for sent, _ in rounds)):
-                pairs = tuple(message[:2] for message in sent)
+            for pairs, is_even in list_patterns(rounds):
                 patterns[pairs] = None
-                self._is_uniform[pairs] = self._is_uniform.get(pairs, True) and len({size for *_, size in sent}) == 1
+                self._is_uniform[pairs] = self._is_uniform.get(pairs, True) and is_even
             self._rounds[key] = rounds, list(patterns)
         return self._rounds[key]
 

@@ -6,7 +6,7 @@ The replay times steps whose collectives contend for links. It is also the refer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -23,8 +23,9 @@ from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.event.executor import GraphExecutor
 from simdist.timing.event.transport import SimulatedTransport
 from simdist.timing.graph.closed_form import TaskTimes
-from simdist.timing.graph.symmetry import MessagePattern, RankPairs, StepSymmetry
+from simdist.timing.graph.symmetry import Colors, MessagePattern, RankPairs, StepSymmetry, assign_colors, list_patterns
 from simdist.timing.graph.tasks import SKIPPED, GraphTask, StepGraph
+from simdist.timing.graph.uniform_closed_form import is_uniform
 
 
 @dataclass(slots=True, eq=False)
@@ -40,6 +41,7 @@ class _GroupCollective:
 #: Limit on messages x workers for a replay without symmetry reduction; each message may change the rate of one flow per
 #: worker. A replay of this size takes about a day.
 MAX_REPLAY_SIZE = 10**11
+_MAX_SYMMETRIES = 16
 
 
 class FlowReplay(GraphExecutor):
@@ -54,6 +56,7 @@ class FlowReplay(GraphExecutor):
         watch: callback invoked with (time, bit/s in use on each link) whenever the link usage changes.
         lump: simulate one representative of each set of workers, process groups and messages that behave identically.
             This is faster and gives the same times.
+        symmetries: the symmetries found on networks that differ from this one only in their link capacities.
     """
 
     def __init__(
@@ -67,13 +70,16 @@ class FlowReplay(GraphExecutor):
         watch: Callable[[float, Floats], None] | None = None,
         *,
         lump: bool = False,
+        symmetries: dict[Hashable, StepSymmetry] | None = None,
     ) -> None:
         self._graph = graph
         self._planner = planner
         # Time-varying links can break the symmetry, and ``watch`` needs the usage of every link.
-        self._like = (
-            find_symmetry(graph, network, planner, seconds, lag) if lump and not network.varies and not watch else None
-        )
+        self._like = None
+        if lump and not network.varies and not watch:
+            self._like = find_symmetry(graph, network, planner, seconds, lag, symmetries)
+        #: The first arguments of each collective's :class:`SegmentPipeline`, and whether it asks, under the symmetry.
+        self._reduced: dict[Hashable, tuple[Rounds, int, Route | None, bool]] = {}
         if self._like is not None:
             seconds, lag = seconds[:, self._like.representatives], lag[self._like.representatives]
         self._seconds = seconds
@@ -157,10 +163,14 @@ class FlowReplay(GraphExecutor):
             return SegmentPipeline((), 1)
         if self._like is None:
             return self._planner.build_pipeline(op.axis, op.op, task.payload_bytes, op.root, index)
-        plan, rounds = build_task_rounds(task, self._planner, index)
-        tail = self._planner.stream_tails(op.axis, op.op, task.payload_bytes, op.root)[index]
-        rounds = tuple((self._like.reduce_round(op.axis, index, transfers), repeat) for transfers, repeat in rounds)
-        return SegmentPipeline(rounds, plan.in_flight(op.op), tail, asks=plan.asks(op.op))
+        key = op.axis, op.op, task.payload_bytes, op.root
+        if (key, index) not in self._reduced:
+            plan, rounds = build_task_rounds(task, self._planner, index)
+            rounds = self._like.reduce_rounds(op.axis, index, rounds)
+            tail = self._planner.stream_tails(*key)[index]
+            self._reduced[key, index] = rounds, plan.in_flight(op.op), tail, plan.asks(op.op)
+        rounds, in_flight, tail, asks = self._reduced[key, index]
+        return SegmentPipeline(rounds, in_flight, tail, asks=asks)
 
 
 def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -> tuple[Plan, Rounds]:
@@ -174,47 +184,63 @@ def build_task_rounds(task: GraphTask, planner: AlgorithmSelector, index: int) -
 
 
 def find_symmetry(
-    graph: StepGraph, network: Network, planner: AlgorithmSelector, seconds: Floats, lag: Floats
+    graph: StepGraph,
+    network: Network,
+    planner: AlgorithmSelector,
+    seconds: Floats,
+    lag: Floats,
+    known: dict[Hashable, StepSymmetry] | None = None,
 ) -> StepSymmetry | None:
     """Group a step's workers and messages that have identical timing, or return None if all are distinct.
 
     Args:
         seconds: duration of each compute or sleep task; shape [tasks, workers].
         lag: time at which each worker starts the step; shape [workers].
+        known: earlier results for the same routes, which the search depends on only through its initial colors.
     """
     collectives: dict[tuple[str, str, int, int], GraphTask] = {}
     for task in graph.tasks:
         if task.collective is not None and not task.is_diagnostic:
             op = task.collective
             collectives.setdefault((op.axis, op.op, task.payload_bytes, op.root), task)
-    algorithms: dict[str, list[list[tuple[Plan, Route | None]]]] = {
+    algorithms: dict[str, list[list[tuple[int, Route | None]]]] = {
         axis: [[] for _ in entries] for axis, entries in planner.groups.by_axis.items()
     }
+    numbers: dict[Plan, int] = {}
     uniform: dict[tuple[str, RankPairs], bool] = {}
     senders: dict[tuple[str, RankPairs], set[int]] = {}
-    for (axis, op_name, payload_bytes, root), task in collectives.items():
-        plans = planner.select_plans(axis, op_name, payload_bytes, root)
-        tails = planner.stream_tails(axis, op_name, payload_bytes, root)
-        for entries, plan, tail in zip(algorithms[axis], plans, tails, strict=True):
-            entries.append((plan, tail))
-        for plan in dict.fromkeys(plans):
-            groups = {index for index, chosen in enumerate(plans) if chosen == plan}
+    for key, task in collectives.items():
+        plans = planner.select_plans(*key)
+        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
+        distinct = {id(plan): plan for plan in plans}
+        number_of = {identity: numbers.setdefault(plan, len(numbers)) for identity, plan in distinct.items()}
+        chosen = [number_of[id(plan)] for plan in plans]
+        for entries, number, tail in zip(algorithms[key[0]], chosen, planner.stream_tails(*key), strict=True):
+            entries.append((number, tail))
+        for number in dict.fromkeys(chosen):
+            groups = {index for index, own in enumerate(chosen) if own == number}
             _, rounds = build_task_rounds(task, planner, min(groups))
-            for transfers in filter(None, (transfers for transfers, _ in rounds)):
-                key = axis, tuple(message[:2] for message in transfers)
-                uniform[key] = uniform.get(key, True) and len({size for *_, size in transfers}) <= 1
-                senders.setdefault(key, set()).update(groups)
+            for pairs, is_even in list_patterns(rounds):
+                uniform[key[0], pairs] = uniform.get((key[0], pairs), True) and is_even
+                senders.setdefault((key[0], pairs), set()).update(groups)
     patterns = [MessagePattern(*key, tuple(sorted(senders[key])), even) for key, even in uniform.items()]
-    symmetry = StepSymmetry(
-        network,
-        planner.groups,
-        patterns,
-        {axis: list(map(tuple, entries)) for axis, entries in algorithms.items()},
-        seconds,
-        lag,
-    )
-    return (
-        symmetry
-        if len(symmetry.representatives) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns)
-        else None
-    )
+    ways = {axis: assign_colors(list(map(tuple, entries))) for axis, entries in algorithms.items()}
+    workers = _color_workers(seconds, lag)
+    colors = workers, assign_colors(network.capacities.tolist()), *ways.values()
+    search = *patterns, *ways, *(part.tobytes() for part in colors)
+    known = {} if known is None else known
+    if search not in known:
+        if len(known) >= _MAX_SYMMETRIES:
+            del known[next(iter(known))]
+        known[search] = StepSymmetry(network, planner.groups, patterns, ways, workers)
+    symmetry = known[search].with_capacities(network)
+    if len(symmetry.representatives) < network.workers or len(symmetry.messages) < sum(p.size for p in patterns):
+        return symmetry
+    return None
+
+
+def _color_workers(seconds: Floats, lag: Floats) -> Colors:
+    if is_uniform(seconds):
+        seconds = seconds[:0]
+    columns = np.ascontiguousarray(np.vstack([lag, seconds]).T)
+    return assign_colors([row.tobytes() for row in columns])

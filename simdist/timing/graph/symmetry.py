@@ -10,15 +10,16 @@ reduction is exact.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.algorithms.base import Round
-from simdist.network.array_types import Floats
+from simdist.communication.algorithms.base import Round, Rounds
 from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.network import Network
@@ -29,6 +30,17 @@ Colors: TypeAlias = "npt.NDArray[np.uint64]"
 
 #: The (sender, receiver) group ranks of each message.
 RankPairs: TypeAlias = "tuple[tuple[int, int], ...]"
+
+
+_PAIR = itemgetter(0, 1)
+_SIZE = itemgetter(2)
+
+
+def list_patterns(rounds: Rounds) -> Iterator[tuple[RankPairs, bool]]:
+    """Yield the rank pairs of each round that has messages, and whether these are all of one size."""
+    for transfers, _ in rounds:
+        if transfers:
+            yield tuple(map(_PAIR, transfers)), len(set(map(_SIZE, transfers))) == 1
 
 
 @dataclass(frozen=True)
@@ -62,9 +74,8 @@ class StepSymmetry:
 
     Args:
         patterns: the sender-receiver pairs of all rounds of the step's collectives.
-        ways: per mesh axis and process group, a hashable description of the group's collective algorithms.
-        seconds: duration of each compute or sleep task; shape [tasks, workers].
-        lag: time at which each worker starts the step; shape [workers].
+        ways: per mesh axis, the colors of the process groups by their collective algorithms.
+        workers: the colors of the workers by their start times and task durations.
     """
 
     def __init__(
@@ -72,17 +83,13 @@ class StepSymmetry:
         network: Network,
         groups: MeshGroups,
         patterns: Sequence[MessagePattern],
-        ways: Mapping[str, Sequence[object]],
-        seconds: Floats,
-        lag: Floats,
+        ways: Mapping[str, Colors],
+        workers: Colors,
     ) -> None:
         self._groups = groups
-        self._patterns = {(item.axis, item.pairs, group): item for item in patterns for group in item.groups}
         sent_in = {item: _PatternMessages.of(item, number, network, groups) for number, item in enumerate(patterns)}
-        columns = np.ascontiguousarray(np.vstack([lag, seconds]).T)
-        workers = assign_colors([row.tobytes() for row in columns])
         links = assign_colors(network.capacities.tolist())
-        group = {axis: assign_colors(values) for axis, values in ways.items()}
+        group = dict(ways)
         count = -1
         while True:
             crossing = np.zeros(len(links), dtype=np.uint64)
@@ -105,10 +112,12 @@ class StepSymmetry:
         self.representatives: Index = first
         self.worker_of: Index = which.reshape(-1)
         _, link, place = np.unique(links, return_index=True, return_inverse=True)
-        self.sharing = Sharing(network.capacities[link], names=[network.links[item] for item in link.tolist()])
+        self._links: Index = link
+        self.sharing = self._build_sharing(network)
         self._routes: list[Route] = []
-        self._class_of = {
-            pattern: sent.classes(link, place.reshape(-1), self._routes) for pattern, sent in sent_in.items()
+        self._classes = {
+            (pattern.axis, pattern.pairs): (pattern.groups, sent.classes(link, place.reshape(-1), self._routes))
+            for pattern, sent in sent_in.items()
         }
         self._representative_group = {axis: find_first_of_color(values) for axis, values in group.items()}
         self._group_cache: dict[tuple[str, int], tuple[int, tuple[int, ...]]] = {}
@@ -117,6 +126,15 @@ class StepSymmetry:
     def messages(self) -> range:
         """The index range of the classes of messages with identical timing."""
         return range(len(self._routes))
+
+    def with_capacities(self, network: Network) -> StepSymmetry:
+        """Return these classes on a network with the same routes, in which the same links have equal capacities."""
+        other = copy(self)
+        other.sharing = self._build_sharing(network)
+        return other
+
+    def _build_sharing(self, network: Network) -> Sharing:
+        return Sharing(network.capacities[self._links], names=[network.links[link] for link in self._links.tolist()])
 
     def group(self, axis: str, of_class: int) -> tuple[int, tuple[int, ...]]:
         """Return the process group that is simulated on behalf of a class of equivalent workers.
@@ -131,17 +149,20 @@ class StepSymmetry:
             cached = self._group_cache[axis, of_class] = number, tuple(dict.fromkeys(members.tolist()))
         return cached
 
-    def reduce_round(self, axis: str, number: int, transfers: Round) -> Round:
-        """Keep one message of each class with identical timing in a round of process group ``number``.
+    def reduce_rounds(self, axis: str, number: int, rounds: Rounds) -> Rounds:
+        """Keep one message of each class with identical timing in the rounds of process group ``number``.
 
-        Each result is (class, class, bytes): the class index stands in for both source and target.
+        Each message becomes (class, class, bytes): the class index stands in for both source and target.
         """
+        return tuple((self._reduce_round(axis, number, transfers), repeat) for transfers, repeat in rounds)
+
+    def _reduce_round(self, axis: str, number: int, transfers: Round) -> Round:
         if not transfers:
             return ()
-        pairs = tuple(message[:2] for message in transfers)
-        pattern = self._patterns[axis, pairs, number]
-        classes = self._class_of[pattern][pattern.groups.index(number)].tolist()
-        sizes = dict(zip(classes, (message[2] for message in transfers), strict=True))
+        pairs = tuple(map(_PAIR, transfers))
+        groups, by_group = self._classes[axis, pairs]
+        classes = by_group[groups.index(number)].tolist()
+        sizes = dict(zip(classes, map(_SIZE, transfers), strict=True))
         return tuple((index, index, size) for index, size in sizes.items())
 
     def route(self, source: int, target: int) -> Route:

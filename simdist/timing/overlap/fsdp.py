@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
+
 from simdist.communication.descriptors import CollectiveOp
 from simdist.settings import NonNegativeInt
 from simdist.timing.graph.tasks import GraphBuilder, communicator_stream
@@ -50,7 +52,7 @@ class FSDP(PassOverlap):
 
         def gather_up_to(number: int, ahead: int) -> None:
             """Issue the parameter all-gathers for all passes up to index ``number``, and prefetch ``ahead`` more."""
-            target = sum(consumer <= number for consumer in gathering) + ahead
+            target = bisect_right(gathering, number) + ahead
             for place in range(len(gathered), min(target, len(gathering))):
                 consumer = gathering[place]
                 earlier = place - self.prefetch - passes[consumer].forward
@@ -64,7 +66,7 @@ class FSDP(PassOverlap):
 
         for number, current in enumerate(passes):
             gather_up_to(number, 0)
-            own_gather = gathered[gathering.index(number)] if current.gathers else ()
+            own_gather = gathered[bisect_left(gathering, number)] if current.gathers else ()
             # Wait for the buffers of all reduce-scatters except the latest.
             buffers = scattered[-2] if len(scattered) > 1 else ()
             waits = tuple(dict.fromkeys((*(computed[-1] if computed else before), *own_gather, *buffers)))
