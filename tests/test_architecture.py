@@ -188,6 +188,8 @@ MAY_ASK = (
     "simdist/program/interception.py",
     "simdist/program/nonblocking.py",
     "simdist/program/offers.py",
+    "simdist/program/repeats.py",
+    "simdist/program/repeated_calls.py",
     "simdist/program/mesh.py",
     "simdist/program/worker.py",
     "simdist/compat/programs.py",

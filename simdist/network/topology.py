@@ -19,6 +19,10 @@ from simdist.registry import Registry, to_absolute_import_path
 from simdist.settings import NonNegativeInt
 from simdist.units import Rate, Seconds
 
+#: By settings and workers. A plan asks for its network several times, and a large one takes a second to build.
+_recent_networks: dict[tuple[type, str, int], Network] = {}
+_MAX_RECENT_NETWORKS = 4
+
 
 class Topology(PlacementSettings, LinkSettings, ABC):
     """Base class of network topologies, which define the hosts, switches and links of a scenario.
@@ -108,6 +112,17 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         Raises:
             InputError: if a worker's host is missing or unreachable, or the topology does not support this size.
         """
+        # Files and users' code may give another network for the same settings.
+        if self.has_own_links or self.trace is not None or not type(self).__module__.startswith("simdist."):
+            return self._build_network(workers)
+        key = type(self), repr(vars(self)), workers
+        if key not in _recent_networks:
+            if len(_recent_networks) >= _MAX_RECENT_NETWORKS:
+                del _recent_networks[next(iter(_recent_networks))]
+            _recent_networks[key] = self._build_network(workers)
+        return _recent_networks[key]
+
+    def _build_network(self, workers: int) -> Network:
         count = self.hosts_needed(workers)
         graph, hosts = self.graph(count), self.hosts(count)
         if not isinstance(graph, nx.DiGraph):

@@ -154,7 +154,7 @@ def test_absurd_sizes_are_refused_before_anything_is_built(
 @pytest.mark.parametrize(
     ("arguments", "fragment"),
     [
-        (["plan", "gpt2-124m", "--set=steps=1000000000"], "1,000,000,000 passes to plan"),
+        (["plan", "gpt2-124m", "--set=steps=1000000000"], "1,000,000,000 steps to plan"),
         (["plan", "gpt2-124m", "--set=mesh.shards=1000000"], "1,000,000 workers"),
         (["plan", "llama3-320m", "--set=workload.context=9223372036854775807"], "overflows 64 bits"),
         (["plan", "llama3-8b", "--set=workload.depth=1000000000"], "parameter tensors"),

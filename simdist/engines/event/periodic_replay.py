@@ -9,17 +9,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
 
 from simdist.communication.descriptors import ReceiveOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.engines.event.step_replay import StepListener, StepReplay
-from simdist.network.array_types import Floats
 from simdist.timing.collectives.tcp_slow_start import IDLE_RESTART_SECONDS
 from simdist.timing.event.reduced_clock import ReducedClock
-from simdist.timing.event.types import Event
+from simdist.timing.event.types import Event, OpPosition
 
 #: A step with fewer receives is submitted whole.
 MIN_PARTS = 8
@@ -56,7 +58,7 @@ class _Mark(NamedTuple):
     time: float
     events: int
     parts: list[int]
-    usage: Floats
+    usage: NDArray[np.float64]
     messages: _Times
     oldest: float
 
@@ -243,5 +245,7 @@ def restore_skipped(
 
 
 def _shift_event(event: Event, seconds: float, waves: Mapping[int, int]) -> Event:
-    places = tuple([place._replace(wave=place.wave + waves[place.worker]) for place in event.places])
-    return replace(event, places=places, start=event.start + seconds, end=event.end + seconds)
+    """Return a later copy of an event, with the fields that the ledger and a plan's phases read."""
+    places = tuple([OpPosition(worker, wave + waves[worker], item) for worker, wave, item in event.places])
+    start = event.start + seconds
+    return Event(event.op, event.kind, places, start, event.end + seconds, plan=event.plan, step=event.step)

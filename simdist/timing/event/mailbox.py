@@ -8,12 +8,11 @@ the previous one has left; a library that waits for receives sends them one at a
 from __future__ import annotations
 
 import math
-from bisect import insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from operator import itemgetter
+from itertools import chain
 from typing import NamedTuple
 
 from simdist.communication.descriptors import ReceiveOp, SendOp
@@ -52,6 +51,15 @@ class _Message:
     departure: float | None = None
 
 
+class _Delivery(NamedTuple):
+    """A delivered message. Receives take the least one that matches."""
+
+    time: float
+    sender: int
+    number: int
+    message: _Message
+
+
 @dataclass(slots=True, eq=False)
 class _Receive:
     op: ReceiveOp
@@ -81,8 +89,9 @@ class Mailbox:
         self._channels: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
         #: The queued messages that have not left yet, by (sender, receiver, tag). The first one is being sent.
         self._queues: dict[tuple[int, int, str], deque[_Message]] = defaultdict(deque)
-        #: Per receiver: unmatched messages with their delivery time and sender, and pending receives.
-        self._delivered: dict[int, list[tuple[float, int, _Message]]] = defaultdict(list)
+        #: Per receiver: the unmatched messages by sender and tag, and pending receives.
+        self._delivered: dict[int, dict[tuple[int, str], deque[_Delivery]]] = defaultdict(dict)
+        self._deliveries = 0
         self._receiving: dict[int, list[_Receive]] = defaultdict(list)
         #: Receivers with a new message or a new receive since the last matching pass.
         self._to_match: set[int] = set()
@@ -129,17 +138,26 @@ class Mailbox:
         """
         receivers, self._to_match = sorted(worker for worker in self._to_match if worker in self._receiving), set()
         for receiver in receivers:
-            delivered = self._delivered[receiver]
             for receive in self._receiving.pop(receiver):
-                match = next((entry for entry in delivered if receive.op.matches(entry[1], entry[2].op.tag)), None)
-                if match is not None:
-                    delivered.remove(match)
-                    receive.take(match[2].op, match[2].place)
+                if (message := self._take_message(receiver, receive.op)) is not None:
+                    receive.take(message.op, message.place)
                 elif receive.expired:
                     receive.give_up()
                 else:
                     self._receiving[receiver].append(receive)
         return bool(receivers)
+
+    def _take_message(self, receiver: int, op: ReceiveOp) -> _Message | None:
+        """Remove and return the first delivered message that matches a receive."""
+        delivered = self._delivered[receiver]
+        matching = [(queue[0], key) for key, queue in delivered.items() if op.matches(*key)]
+        if not matching:
+            return None
+        first, key = min(matching)
+        delivered[key].popleft()
+        if not delivered[key]:
+            del delivered[key]
+        return first.message
 
     def list_pending(self) -> Iterator[PendingMessage]:
         """Yield the messages that have been sent but not received, if sends start at once."""
@@ -148,8 +166,8 @@ class Mailbox:
                 departure = message.departure if message.op.queued else message.issued
                 yield PendingMessage(message.place.worker, message.op, message.issued, departure)
         for delivered in self._delivered.values():
-            for _, sender, message in delivered:
-                yield PendingMessage(sender, message.op, None, None)
+            for one in chain.from_iterable(delivered.values()):
+                yield PendingMessage(one.sender, one.message.op, None, None)
 
     def _expire(self, worker: int, receive: _Receive) -> None:
         receive.expired = True
@@ -190,6 +208,8 @@ class Mailbox:
         channel = self._channels[source, target, message.op.tag]
         while channel and channel[0].arrived:
             ready = channel.popleft()
-            insort(self._delivered[target], (now, source, ready), key=itemgetter(0, 1))
+            self._deliveries += 1
+            delivery = _Delivery(now, source, self._deliveries, ready)
+            self._delivered[target].setdefault((source, ready.op.tag), deque()).append(delivery)
             self._to_match.add(target)
             ready.delivered(ready.departure)
