@@ -92,11 +92,16 @@ class Side:
 
 @dataclass(frozen=True)
 class Metric:
-    """A column of a results table: its heading, and the function that reads its value from a sample."""
+    """A column of a results table: its heading, and the function that reads its value from a sample.
+
+    Attributes:
+        relative: whether the value is also given as a ratio to the peer's.
+    """
 
     name: str
     read: Callable[[Sample], float]
     unit: Unit = "s"
+    relative: bool = True
 
 
 @dataclass(frozen=True)

@@ -170,7 +170,9 @@ def answered(question: Question, rounds: Sequence[Round]) -> dict[str, Any]:
         metric.name: {
             "unit": metric.unit,
             "values": [metric.read(found[side]) for found in shared],
-            "ratios": [metric.read(found[side]) / metric.read(found[peer]) for found in shared] if peer else [],
+            "ratios": [metric.read(found[side]) / metric.read(found[peer]) for found in shared]
+            if peer and metric.relative
+            else [],
         }
         for metric in question.metrics
     }
