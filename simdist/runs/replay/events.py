@@ -107,23 +107,33 @@ class EventSteps(RecordedSteps):
         followed = self.busiest if options.follows else None
         if not options.shortcuts:
             return EventReplay(self._log, conditions, options, build_timeline(conditions, options.shared), followed)
-        shared = options.shared or SharedResults()
-        compute = build_compute(conditions)
-        # Measured times describe whole steps, and handles and streams connect a step's parts.
-        splits = has_known_barriers(conditions.overlap) and not self._has_sleeps
-        splits = splits and all(model.profile is None for model in (compute, *compute.by_worker))
-        network = conditions.network.network(conditions.workers)
-        mesh = conditions.mesh.shape.sizes
-
-        def run(roles: WorkerRoles | None) -> EventReplay:
-            collectives = build_collectives(conditions)
-            clock = ReducedClock(network, mesh, collectives, compute, conditions.overlap, shared.graphs, roles)
+        splits = self._can_split(conditions)
+        try:
+            clock = self.build_reduced_clock(conditions, options)
+            return EventReplay(self._log, conditions, options, clock, followed, splits)
+        except (AsymmetryError, DeadlockError):  # the message of a deadlock names all waiting workers
+            clock = self.build_reduced_clock(conditions, options, finds_symmetry=False)
             return EventReplay(self._log, conditions, options, clock, followed, splits)
 
-        try:
-            return run(self._find_roles(conditions, shared, splits, options.last_step))
-        except (AsymmetryError, DeadlockError):  # the message of a deadlock names all waiting workers
-            return run(None)
+    def build_reduced_clock(
+        self, conditions: HasTimingConfig, options: ReplayOptions, finds_symmetry: bool = True
+    ) -> ReducedClock:
+        """Return the clock of a replay with shortcuts."""
+        shared = options.shared or SharedResults()
+        roles = self._find_roles(conditions, shared, options.last_step) if finds_symmetry else None
+        return ReducedClock(
+            conditions.network.network(conditions.workers),
+            conditions.mesh.shape.sizes,
+            build_collectives(conditions),
+            build_compute(conditions),
+            conditions.overlap,
+            shared.graphs,
+            roles,
+        )
+
+    def _can_split(self, conditions: HasTimingConfig) -> bool:
+        # Measured times describe whole steps, and handles and streams connect a step's parts.
+        return has_known_barriers(conditions.overlap) and conditions.compute.profile is None and not self._has_sleeps
 
     def _split_steps(self, worker: int) -> list[Sequence[int]]:
         """Return the indices of the waves in each step of a worker, and then of those after its last step."""
@@ -135,8 +145,9 @@ class EventSteps(RecordedSteps):
         return any(isinstance(op, SleepOp) for wave in self._waves for op in wave)
 
     def _find_roles(
-        self, conditions: HasTimingConfig, shared: SharedResults, splits: bool, last_step: int | None
+        self, conditions: HasTimingConfig, shared: SharedResults, last_step: int | None
     ) -> WorkerRoles | None:
+        splits = self._can_split(conditions)
         key = conditions.mesh.shape, repr(conditions.overlap), splits, last_step
         if key not in self._roles:
             self._roles[key] = None

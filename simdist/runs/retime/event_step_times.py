@@ -18,14 +18,17 @@ from simdist.engines.event.step_replay import drop_diagnostics
 from simdist.errors import InputError
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.events import EventSteps
+from simdist.runs.replay.recording import ReplayOptions
 from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.useful_work import useful_seconds
 from simdist.timing.periods import find_period
 
 #: Size of the simulated part of a long run, in worker steps plus communication requests. A bandwidth search simulates
-#: it about 80 times.
+#: it up to 80 times.
 SIMULATED_REQUESTS = 1000
+#: Finding the symmetric workers on a network takes about as long as simulating this many waves of each.
+_WAVES_PER_SYMMETRY_SEARCH = 50
 
 
 class EventStepTimes:
@@ -89,9 +92,16 @@ class EventStepTimes:
         last = (steps - 1) % period + 1 + cycles * period  # leaves whole cycles
         return (0, steps) if last >= steps else (last - math.ceil(cycles / 2) * period, last)
 
-    def count_simulated_waves(self) -> int:
-        """Return the number of waves, over all workers, that :meth:`step_seconds` simulates."""
-        return sum(len(waves) for step in self._issued[: self.simulated_steps] for waves in step)
+    def count_simulated_waves(self, conditions: HasTimingConfig) -> int:
+        """Return the number of waves that :meth:`step_seconds` simulates, or whose simulation would cost as much."""
+        steps = self._issued[: self.simulated_steps]
+        total = sum(len(waves) for step in steps for waves in step)
+        search = _WAVES_PER_SYMMETRY_SEARCH * conditions.workers
+        if total <= search:
+            return total
+        options = ReplayOptions(shared=self._cache.get(conditions), last_step=self.simulated_steps)
+        simulated = self._recording.build_reduced_clock(conditions, options).members
+        return min(total, search + sum(len(step[worker]) for step in steps for worker in simulated))
 
     def _mean(self, warm_up: float, total: float) -> float:
         """Return the mean per step of the whole run, given the totals after the warm-up and the simulated steps."""

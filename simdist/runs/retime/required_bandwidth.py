@@ -49,7 +49,7 @@ INSTANT_NETWORK = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
 BOTTLENECK_FACTOR = 1.05
 #: The bisection finds bandwidths to within 1%.
 SEARCH_TOLERANCE = 1.01
-#: A launched script is left out if a search, which simulates it about 80 times, needs more steps and more waves.
+#: A launched script is left out if a search, which simulates it up to 80 times, needs more steps and more waves.
 MAX_SCRIPT_STEPS, MAX_SCRIPT_WAVES = 10, 10_000
 #: The same for a launch with ``--shapes-only``, whose few steps may have very many ranks.
 MAX_SHAPES_ONLY_WAVES = 30_000
@@ -141,8 +141,8 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
     return _analyze_run(scenario, useful, seconds)
 
 
-def _check_launch_size(run: Run, times: EventStepTimes) -> None:
-    if "peak_memory" in run.summary and times.count_simulated_waves() > MAX_SHAPES_ONLY_WAVES:
+def _check_launch_size(run: Run, times: EventStepTimes, scenario: Conditions) -> None:
+    if "peak_memory" in run.summary and times.count_simulated_waves(scenario) > MAX_SHAPES_ONLY_WAVES:
         raise InputError("a search over bandwidths would take minutes for so many ranks; use `simdist retime`")
 
 
@@ -151,12 +151,16 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
     exact = scenario.network.network(scenario.workers).varies
     steps = len(run.steps["step"])
     times = EventStepTimes(log, steps, exact, scenario.mesh.stages, run.launched)
-    if run.launched and times.simulated_steps > MAX_SCRIPT_STEPS and times.count_simulated_waves() > MAX_SCRIPT_WAVES:
+    if (
+        run.launched
+        and times.simulated_steps > MAX_SCRIPT_STEPS
+        and times.count_simulated_waves(scenario) > MAX_SCRIPT_WAVES
+    ):
         raise InputError(
             f"the script's steps do not repeat soon enough, so a search would simulate {times.simulated_steps} steps "
             "at each bandwidth; use `simdist retime`, or launch a shorter run"
         )
-    _check_launch_size(run, times)
+    _check_launch_size(run, times, scenario)
     useful = times.useful_seconds(build_compute(scenario), checkpointed)
     if run.launched and not useful:
         raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
@@ -172,7 +176,8 @@ def _analyze_repeated_run(scenario: Conditions, run: Run) -> UtilizationCurve:
     steps, compute = read_repeated_steps(run.path, scenario, run.summary), build_compute(scenario)
     recorded = run.summary["steps"] - steps.repetition.added_steps
     if isinstance(log := steps.recording.stored, EventLog):
-        _check_launch_size(run, times := EventStepTimes(log, recorded, exact=True))
+        times = EventStepTimes(log, recorded, exact=True)
+        _check_launch_size(run, times, scenario)
         useful = times.useful_seconds(compute, checkpointed=False)
     else:
         useful = steps.recording.sum_useful_seconds(compute, scenario.mesh.shape) / recorded
