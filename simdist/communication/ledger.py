@@ -163,9 +163,8 @@ class Ledger:
 
     def add_step(self, step: int, ops: StepOps, times: Iterable[tuple[float, float]]) -> None:
         """Record the collectives of a synchronous training step, given the (start, end) time of each in order."""
-        rows = _Rows(step, self.list_entries(ops), spans := tuple(times))
-        assert len(spans) == len(rows.entries)
-        self._parts.append(rows)
+        entries = self.list_entries(ops)
+        self._parts.append(_Rows(step, entries, tuple(span for _, span in zip(entries, times, strict=True))))
 
     def defer_step(self, step: int, ops: StepOps, times: Callable[[], Iterable[tuple[float, float]]]) -> None:
         """Like :meth:`add_step`, but ``times`` is called only if the times are read."""

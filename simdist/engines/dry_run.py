@@ -148,7 +148,7 @@ class MetaResolver(Resolver):
         #: The waves of the current step.
         self._issued: list[WaveOps] = []
 
-    def resolve(self, waves: Sequence[Wave]) -> tuple[list[Any], StepOps]:
+    def resolve(self, waves: Sequence[Wave | RepeatOffer]) -> tuple[list[Any], StepOps]:
         (wave,) = waves
         if not isinstance(wave, RepeatOffer):
             answers, ops = resolve_wave(wave, self._descriptors.execute)

@@ -108,7 +108,7 @@ def _describe(value: Any, tensors: list[Tensor], below_autograd: bool) -> Hashab
     if kind in _PLAIN_TYPES:
         return kind, value  # 1, 1.0 and True are equal, but promote differently
     if kind in _SEQUENCE_TYPES:
-        described: list[Hashable] = [kind]
+        described: list[Any] = [kind]
         previous = value
         for item in value:  # the blocks of a dry run share their tensors
             described.append(described[-1] if item is previous else _describe(item, tensors, below_autograd))

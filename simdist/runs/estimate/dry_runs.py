@@ -52,14 +52,15 @@ class SimulatorCache:
     """Work that estimates share: their models and the latest step-time model.
 
     Args:
-        shortcuts: whether equal blocks, micro-batches and workers stand for each other. Without them, times are
-            bitwise those of a trained run and of ``simdist retime``.
+        shortcuts: whether replays take shortcuts. Without them, times are bitwise those of a trained run.
+        repeats: whether dry runs execute equal blocks, micro-batches and pipelines only once, which changes no result.
     """
 
-    def __init__(self, shortcuts: bool = True) -> None:
+    def __init__(self, shortcuts: bool = True, repeats: bool = True) -> None:
         #: The task graphs and collective durations of the latest step-time model.
         self.shared = SharedResults()
         self._shortcuts = shortcuts
+        self._repeats = repeats
         self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
         self._models: list[_Model] = []
         self._recorded: tuple[tuple[Scenario, Task], tuple[Job, StepEstimates]] | None = None
@@ -100,7 +101,7 @@ class SimulatorCache:
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)
         estimate = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
-        self._recorded = (scenario, task), (job, estimate(scenario, job, self._shortcuts))
+        self._recorded = (scenario, task), (job, estimate(scenario, job, self._repeats))
         return self._recorded[1]
 
     def replay(self, recording: RecordedSteps, scenario: Scenario, **options: Any) -> Replay:

@@ -57,7 +57,7 @@ class WorkerRoles:
         self._log = log
         self.has_messages = any(isinstance(op, SendOp) for wave in log.waves for op in wave)
         self._numbers: dict[Hashable, int] = {}
-        self._partners = [tuple(filter(None, map(_find_own_partner, wave))) for wave in log.waves]
+        self._partners = list(map(_list_own_partners, log.waves))
         self._patterns = np.array([self._number(_remove_partners(wave)) for wave in log.waves], dtype=np.int64)
         described = [self._describe_program(worker) for worker in range(len(log.wave_indices))]
         first: dict[Hashable, int] = {}
@@ -87,6 +87,10 @@ class WorkerRoles:
             patterns[wave] = self._number((int(patterns[wave]), *own))
         steps = [(end, step) for end, reports in self._log.reports[worker].items() for step, _ in reports]
         return (patterns[np.asarray(issued, dtype=np.intp)].tobytes(), *steps, worker in self._log.ended), roles
+
+
+def _list_own_partners(wave: WaveOps) -> list[_Partner]:
+    return [partner for partner in map(_find_own_partner, wave) if partner is not None]
 
 
 def _find_own_partner(op: Op) -> _Partner | None:

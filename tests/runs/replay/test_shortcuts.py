@@ -104,7 +104,7 @@ def list_rows(ledger):
 
 
 def check_same_plan(scenario):
-    quick, full = plan(scenario), plan(scenario, SimulatorCache(shortcuts=False))
+    quick, full = plan(scenario), plan(scenario, SimulatorCache(shortcuts=False, repeats=False))
     seconds = full.times[-1].simulated_seconds
     assert list_requests(quick) == list_requests(full)
     assert quick.held == full.held
