@@ -28,7 +28,7 @@ from simdist.network.flow_tables import TABLES
 from simdist.network.max_min_fairness import Sharing
 
 #: The kernel work that this process may still interpret; initially about a second.
-interpreter_budget = 200_000
+interpreter_budget = _INITIAL_BUDGET = 200_000
 #: The work after which compiled code returns to Python, so that Ctrl-C takes effect.
 _MAX_WORK_PER_CALL = 10**6
 
@@ -57,6 +57,14 @@ def _load_compiled_kernel() -> _Kernel:
     # Call the compiled function directly, because dispatching on argument types takes longer than most events.
     compiled: _Kernel = dispatcher.compile(tuple(map(numba.typeof, example)))
     return compiled
+
+
+def load_kernel_ahead(factor: float) -> None:
+    """Switch to compiled code now if ``factor`` times the work so far would, so that forked processes inherit it."""
+    global interpreter_budget
+    if (_INITIAL_BUDGET - interpreter_budget) * factor >= _INITIAL_BUDGET:
+        interpreter_budget = 0
+        _load_compiled_kernel()
 
 
 class FlowSolver:

@@ -16,6 +16,25 @@ from torch.utils._python_dispatch import TorchDispatchMode
 _PLAIN_TYPES = {bool, int, float, str, type(None), torch.dtype, torch.device, torch.layout, torch.memory_format}
 _SEQUENCE_TYPES = {tuple, list, torch.Size}
 _MAX_RESULTS = 2**16
+#: Functions whose result has the shape of their arguments, so that one call gives the result for every shape.
+_ELEMENTWISE = frozenset(
+    {
+        "add",
+        "sub",
+        "mul",
+        "div",
+        "truediv",
+        "rsub",
+        "rmul",
+        "neg",
+        "lerp",
+        "addcmul",
+        "addcdiv",
+        "sqrt",
+        "rsqrt",
+        "silu",
+    }
+)
 
 
 class _UncacheableError(Exception):
@@ -47,6 +66,8 @@ class MetaShapeCache:
         self._below_autograd = below_autograd
         #: The result's type and tensors, by function and arguments.
         self._results: dict[Hashable, tuple[type, tuple[_Output, ...]]] = {}
+        #: The result's dtype, by the keys of :func:`_describe_elementwise`.
+        self._dtypes: dict[Hashable, torch.dtype] = {}
         #: Functions that have returned something else for meta tensors, such as a view or a shape. These are cheap.
         self.bypassed: set[Callable[..., Any]] = set()
 
@@ -62,6 +83,9 @@ class MetaShapeCache:
         if (known := self._results.get(key)) is not None:
             kind, outputs = known
             return outputs[0].allocate() if kind is Tensor else kind([output.allocate() for output in outputs])
+        elementwise = _describe_elementwise(func, args, kwargs, inputs)
+        if elementwise in self._dtypes:
+            return torch.empty(_find_largest(inputs).shape, dtype=self._dtypes[elementwise], device="meta")
         result = func(*args, **kwargs)
         is_tuple = type(result) is tuple or type(result).__module__ == "torch.return_types"
         tensors = result if is_tuple else (result,)
@@ -69,8 +93,11 @@ class MetaShapeCache:
         if any(x.is_meta for x in inputs) or kwargs.get("device") is not None:
             if len(self._results) >= _MAX_RESULTS:
                 self._results.clear()
+                self._dtypes.clear()
             if _are_new(tensors, inputs):
                 self._results[key] = type(result), tuple(_Output(x.shape, x.stride(), x.dtype) for x in tensors)
+                if elementwise and not is_tuple and result.is_contiguous():
+                    self._dtypes[elementwise] = result.dtype
             elif inputs:
                 self.bypassed.add(func)
         return result
@@ -119,6 +146,25 @@ def _describe(value: Any, tensors: list[Tensor], below_autograd: bool) -> Hashab
         tensors.append(value)
         return value.shape, value.stride(), value.dtype, value.is_meta
     raise _UncacheableError
+
+
+def _describe_elementwise(
+    func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], inputs: Sequence[Tensor]
+) -> Hashable | None:
+    """Return a key without sizes for elementwise arithmetic on contiguous tensors of one shape, or else None."""
+    name = getattr(func, "__name__", "").partition(".")[0].strip("_")
+    if name not in _ELEMENTWISE or not inputs:
+        return None
+    largest = _find_largest(inputs)
+    if not (largest.is_meta and all(x.is_contiguous() and x.shape in (largest.shape, ()) for x in inputs)):
+        return None
+    values = (*args, *kwargs.values())
+    described = [(x.dtype, x.ndim, x.is_meta) if isinstance(x, Tensor) else repr(x) for x in values]
+    return func, torch.get_default_dtype(), *kwargs, *described
+
+
+def _find_largest(tensors: Sequence[Tensor]) -> Tensor:
+    return max(tensors, key=Tensor.dim)
 
 
 def _is_plain(x: Any, below_autograd: bool = False) -> bool:

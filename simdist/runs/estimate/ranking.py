@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.network.flow_solver import load_kernel_ahead
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.candidates import BASELINE, Candidate, list_candidates
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
@@ -33,6 +34,8 @@ OWN_METHOD = "As configured"
 ONE_SITE = "AdamW, one site"
 #: Multiples of the cluster's bandwidth at which the utilization is estimated.
 CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
+#: About how many replays a ranking needs for each of those that its plans have needed so far.
+_REPLAYS_PER_PLAN = 50
 
 
 class TargetSetting(NamedTuple):
@@ -179,6 +182,7 @@ def rank_methods(
         estimate = fit.plan or estimate
         if on_plan is not None:
             on_plan(candidate.label, estimate)
+        load_kernel_ahead(_REPLAYS_PER_PLAN)
         # The searches take about as long as the plans, so they run on another core while the next method is planned.
         wait = start_forked(partial(_analyze, candidate, estimate, utilization, simulators))
         started.append((candidate, estimate, fit, wait))
