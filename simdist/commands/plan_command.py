@@ -61,6 +61,7 @@ def plan_command(
     layout: SiteLayout | None = None,
     tokens: float | None = None,
     verbose: bool = False,
+    returns_data: bool = True,
 ) -> dict[str, Any]:
     """Estimate every combination of ``--over``, print the results, and return the estimates as plain data.
 
@@ -69,6 +70,7 @@ def plan_command(
         layout: the sites that replace the model's network and mesh.
         tokens: the token budget, for which the training time is shown.
         verbose: whether to print all settings and the table for a single plan too, as for several.
+        returns_data: if false, the result is empty, which saves the figures that only JSON output has.
 
     Raises:
         InputError: if the model is unknown, a setting is invalid, or the training method's communication cannot be
@@ -138,6 +140,8 @@ def plan_command(
         print(line)
     if out is not None:
         print(f"Plan folder: {out}")
+    if not returns_data:
+        return {}
     return {
         "plans": {
             name: {

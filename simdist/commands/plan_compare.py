@@ -82,7 +82,8 @@ def compare_command(
         raise InputError(f"--study: got {str(study)!r}; expected the name of a new YAML file, such as study.yaml")
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
-        ranking = rank_methods(scenario, DEFAULT_UTILIZATION if utilization is None else utilization, _report_progress)
+        target = DEFAULT_UTILIZATION if utilization is None else utilization
+        ranking = rank_methods(scenario, target, _report_progress, traces_curves=True)
         result = ranking.to_dict(tokens)
         figure = _save_ranking(ranking, result, folder)
         if study is not None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
+import threading
+from collections import deque
+from collections.abc import Sequence
 from functools import cached_property
 from numbers import Real
 from typing import Any, NamedTuple, TypeAlias
@@ -21,9 +23,8 @@ from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
 
 _LOOPBACK = Route((), 0.0)
-#: By nodes, edges and routing policy. A search over bandwidths builds many networks with the same routes.
-_recent_finders: dict[Hashable, RouteFinder] = {}
-_MAX_RECENT_FINDERS = 3
+#: With their nodes, edges and policies. A search over bandwidths builds many networks with the same routes.
+_recent_finders = deque[tuple[object, RouteFinder]](maxlen=3)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
 
@@ -118,12 +119,12 @@ class Network:
         self._window_over = settings.window_over
         self.first_window = settings.first_window
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
-        layout = tuple(graph), edges, routing, ecmp_seed
-        if layout not in _recent_finders:
-            if len(_recent_finders) >= _MAX_RECENT_FINDERS:
-                del _recent_finders[next(iter(_recent_finders))]
-            _recent_finders[layout] = RouteFinder(graph, link_of, routing, ecmp_seed)
-        self._paths = _recent_finders[layout]
+        layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed  # a finder searches on demand
+        finder = next((finder for known, finder in tuple(_recent_finders) if known == layout), None)
+        if finder is None:
+            finder = RouteFinder(graph, link_of, routing, ecmp_seed)
+            _recent_finders.append((layout, finder))
+        self._paths = finder
         self._routes: dict[tuple[str, str], Route] = {}  # by pair of hosts
 
     @property

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from typing import Annotated, ClassVar, Literal
 
 import networkx as nx
@@ -19,9 +21,8 @@ from simdist.registry import Registry, to_absolute_import_path
 from simdist.settings import NonNegativeInt
 from simdist.units import Rate, Seconds
 
-#: By settings and workers. A plan asks for its network several times, and a large one takes a second to build.
-_recent_networks: dict[tuple[type, str, int], Network] = {}
-_MAX_RECENT_NETWORKS = 4
+#: With their threads, settings and workers. A plan asks for its network several times.
+_recent_networks = deque[tuple[object, Network]](maxlen=4)
 
 
 class Topology(PlacementSettings, LinkSettings, ABC):
@@ -115,12 +116,13 @@ class Topology(PlacementSettings, LinkSettings, ABC):
         # Files and users' code may give another network for the same settings.
         if self.has_own_links or self.trace is not None or not type(self).__module__.startswith("simdist."):
             return self._build_network(workers)
-        key = type(self), repr(vars(self)), workers
-        if key not in _recent_networks:
-            if len(_recent_networks) >= _MAX_RECENT_NETWORKS:
-                del _recent_networks[next(iter(_recent_networks))]
-            _recent_networks[key] = self._build_network(workers)
-        return _recent_networks[key]
+        key = threading.get_ident(), type(self), workers, vars(self)  # networks search for their routes on demand
+        for known, network in tuple(_recent_networks):
+            if known == key:
+                return network
+        network = self._build_network(workers)
+        _recent_networks.append((key, network))
+        return network
 
     def _build_network(self, workers: int) -> Network:
         count = self.hosts_needed(workers)

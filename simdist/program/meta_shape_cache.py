@@ -118,12 +118,13 @@ class EagerDispatchMode(TorchDispatchMode):
 class MetaShapeMode(EagerDispatchMode):
     """Dispatch mode that caches operators on meta tensors, for passes with autograd. Enter it before other modes.
 
-    It may be entered repeatedly, and keeps its cache.
+    Args:
+        cache: The results of earlier passes, created with ``below_autograd``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cache: MetaShapeCache | None = None) -> None:
         super().__init__()
-        self._cache = MetaShapeCache(below_autograd=True)
+        self._cache = cache or MetaShapeCache(below_autograd=True)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return self._cache.call(func, args, kwargs or {})

@@ -134,7 +134,7 @@ def plan(
     with block_bundled_imports(model, [parse_set(changes), parse_over(over or [])], trust):
         changes = collect_overrides(changes, engine)
         if not compare and study is None and utilization is None:
-            return plan_command(model, changes, over or [], out, layout, budget, verbose)
+            return plan_command(model, changes, over or [], out, layout, budget, verbose, returns_data=as_json)
         from simdist.commands.plan_compare import compare_command
 
         points = resolve_plan_scenarios(model, changes, over or [], layout)

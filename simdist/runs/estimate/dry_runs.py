@@ -13,7 +13,7 @@ import torch
 from simdist.compute_types import Checkpointing
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
-from simdist.program.meta_shape_cache import MetaShapeMode
+from simdist.program.meta_shape_cache import MetaShapeCache, MetaShapeMode
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.estimate.memory import FootprintFn
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
@@ -40,11 +40,11 @@ class _Model(NamedTuple):
 
 #: The latest built-in decoders of this process. Other models depend on files and code, which may change between plans.
 _decoders = deque[_Model](maxlen=16)
-_OPERATOR_SHAPES = MetaShapeMode()
+_OPERATOR_SHAPES = MetaShapeCache(below_autograd=True)
 
 
 def _measure_decoder(task: Task, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
-    with _OPERATOR_SHAPES:
+    with MetaShapeMode(_OPERATOR_SHAPES):
         return task.footprints(dtype, checkpointing)
 
 
@@ -67,16 +67,17 @@ class SimulatorCache:
 
     def get_task(self, scenario: Scenario) -> Task:
         """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
+        # Everything that the task or its footprints depend on must be listed here.
         split = scenario.mesh.tensor, scenario.mesh.sequence_parallel
         settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
         is_decoder = type(scenario.workload) is Decoder
         models = _decoders if is_decoder else self._models
-        for model in models:
+        for model in tuple(models):
             if model.settings == settings:
                 _check_plannable(scenario)
                 check_tensor_passes(scenario, model.task)
                 return model.task
-        with _OPERATOR_SHAPES if is_decoder else nullcontext():
+        with MetaShapeMode(_OPERATOR_SHAPES) if is_decoder else nullcontext():
             task = build_meta_task(scenario)
         footprints = partial(_measure_decoder, task) if is_decoder else task.footprints
         models.append(_Model(settings, task, cache(footprints)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import cache, partial
 from itertools import pairwise
 from operator import attrgetter
@@ -18,6 +18,7 @@ from simdist.network.flow_solver import load_kernel_ahead
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.candidates import BASELINE, Candidate, list_candidates
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory, plan_in_memory
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
@@ -53,7 +54,7 @@ class TargetSetting(NamedTuple):
     utilization: float
 
 
-_Analysis: TypeAlias = tuple[TargetSetting | None, dict[float, float], Bottleneck]
+_Analysis: TypeAlias = tuple[TargetSetting | None, Mapping[float, float] | None, Bottleneck]
 
 
 @dataclass(frozen=True)
@@ -70,8 +71,8 @@ class RankedMethod:
     candidate: Candidate
     plan: RunEstimate
     target: TargetSetting | None
-    curve: Mapping[float, float]
-    bottleneck: Bottleneck
+    curve: LazyField[Mapping[float, float]] = LazyField()
+    bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
     fit: MemoryFit | None = None
 
@@ -162,12 +163,14 @@ def rank_methods(
     scenario: Scenario,
     utilization: float = DEFAULT_UTILIZATION,
     on_plan: Callable[[str, RunEstimate], None] | None = None,
+    traces_curves: bool = False,
 ) -> Ranking:
     """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
 
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
         on_plan: called with each method's label and estimate as soon as it is known.
+        traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
 
     Raises:
         InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
@@ -184,7 +187,7 @@ def rank_methods(
             on_plan(candidate.label, estimate)
         load_kernel_ahead(_REPLAYS_PER_PLAN)
         # The searches take about as long as the plans, so they run on another core while the next method is planned.
-        wait = start_forked(partial(_analyze, candidate, estimate, utilization, simulators))
+        wait = start_forked(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
         started.append((candidate, estimate, fit, wait))
         return estimate
 
@@ -210,10 +213,14 @@ def rank_methods(
         start_analysis(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
     if fastest.memory.fits() and has_unequal_sites(base):
         unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, simulators)
-    methods = [RankedMethod(candidate, estimate, *wait(), fit=fit) for candidate, estimate, fit, wait in started]
+    methods = []
+    for candidate, estimate, fit, wait in started:
+        target, curve, bottleneck = wait()
+        later = Deferred[Mapping[float, float]](partial(_trace_utilization, estimate, SharedResults()))
+        methods.append(RankedMethod(candidate, estimate, target, curve or later, bottleneck, fit=fit))
     if alone is not None and alone.fit.plan is not None:
         days = alone.fit.plan.count_days(1)
-        methods = [replace(method, break_even_token_factor=days / method.plan.count_days(1)) for method in methods]
+        methods = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in methods]
     ranked = sorted(methods, key=lambda method: _rank_plan(method.plan))
     return Ranking(scenario, tuple(ranked), baseline, utilization, left_out, alone.site if alone else None, unhelpful)
 
@@ -228,13 +235,16 @@ def _describe_method(scenario: Scenario) -> tuple[object, ...]:
     return optimizer, scenario.schedule, scenario.compression, scenario.codecs, scenario.mesh.shape, scenario.accumulate
 
 
-def _analyze(candidate: Candidate, estimate: RunEstimate, utilization: float, simulators: SimulatorCache) -> _Analysis:
+def _analyze(
+    candidate: Candidate, estimate: RunEstimate, utilization: float, simulators: SimulatorCache, traces_curve: bool
+) -> _Analysis:
     try:
         target = _find_target_setting(candidate, estimate, utilization, simulators)
     except InputError:  # another rank or interval cannot be planned for this model
         target = None
     shared = SharedResults(simulators.shared.graphs)  # all rows have the same overlap policy
-    return target, _trace_utilization(estimate, shared), find_bottleneck(estimate, shared)
+    curve = _trace_utilization(estimate, shared) if traces_curve else None
+    return target, curve, find_bottleneck(estimate, shared)
 
 
 def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
