@@ -25,6 +25,7 @@ from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.dry_runs import SimulatorCache as SimulatorCache
 from simdist.runs.estimate.dry_runs import build_meta_task as build_meta_task
 from simdist.runs.estimate.dry_runs import build_planned_job as build_planned_job
+from simdist.runs.estimate.dry_runs import is_built_in_decoder
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.runs.estimate.memory import PeakMemory, estimate_job_memory
 from simdist.runs.estimate.step_range import estimate_step_range
@@ -258,6 +259,8 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     replayed.release()
     ops = recorded.busiest_ops
     stage, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, ops)
+    if not is_built_in_decoder(scenario):
+        len(memory.moments)  # measures every mode now, because a user's model may change after the plan
     if job.stages:
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")

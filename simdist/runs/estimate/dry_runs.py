@@ -43,6 +43,11 @@ _decoders = deque[_Model](maxlen=16)
 _OPERATOR_SHAPES = MetaShapeCache(below_autograd=True)
 
 
+def is_built_in_decoder(scenario: Scenario) -> bool:
+    """Return whether a scenario's model follows from its settings alone."""
+    return type(scenario.workload) is Decoder
+
+
 def _measure_decoder(task: Task, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
     with MetaShapeMode(_OPERATOR_SHAPES):
         return task.footprints(dtype, checkpointing)
@@ -70,7 +75,7 @@ class SimulatorCache:
         # Everything that the task or its footprints depend on must be listed here.
         split = scenario.mesh.tensor, scenario.mesh.sequence_parallel
         settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
-        is_decoder = type(scenario.workload) is Decoder
+        is_decoder = is_built_in_decoder(scenario)
         models = _decoders if is_decoder else self._models
         for model in tuple(models):
             if model.settings == settings:
