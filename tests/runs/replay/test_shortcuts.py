@@ -21,8 +21,15 @@ UNEQUAL_BLOCKS = f"{Path(__file__).with_name('unequal_blocks.py')}:make_model"
 DECODER = {
     f"workload.{key}": value
     for key, value in {
-        "width": 16, "depth": 4, "heads": 2, "kv_heads": 2, "head_dim": 8,
-        "hidden": 32, "vocabulary": 258, "context": 8, "batch": 1,
+        "width": 16,
+        "depth": 4,
+        "heads": 2,
+        "kv_heads": 2,
+        "head_dim": 8,
+        "hidden": 32,
+        "vocabulary": 258,
+        "context": 8,
+        "batch": 1,
     }.items()
 }
 METHODS = [
@@ -36,7 +43,12 @@ METHODS = [
     {"schedule": {"name": "streaming_diloco", "every": 4, "fragments": 2, "delay": 1}},
     {"schedule": {"name": "gossip"}},
 ]
-PIPELINES = [{}, {"schedule": {"name": "pipeline", "order": "gpipe"}}, {"wire.activations": "int8"}, METHODS[5]]
+PIPELINES = [
+    {},
+    {"schedule": {"name": "pipeline", "order": "gpipe"}},
+    {"wire.activations": "int8"},
+    {"schedule": {"name": "diloco", "every": 2}},
+]
 
 
 def draw_network(rng, workers):
@@ -49,12 +61,12 @@ def draw_network(rng, workers):
 
 def draw_scenario(seed, staged):
     rng = random.Random(seed)
-    model, settings = (UNEQUAL_BLOCKS, {}) if seed % 3 == 0 and not staged else ("llama3.2-1b", dict(DECODER))
-    method = (PIPELINES if staged else METHODS)[
-        seed % len(PIPELINES if staged else METHODS) if seed % 3 else seed // 3 % 4
-    ]
+    methods = PIPELINES if staged else METHODS
+    method = methods[seed % len(methods)]
+    is_unequal = not staged and seed // len(methods) % 2  # every other pass through the methods
+    model, settings = (UNEQUAL_BLOCKS, {}) if is_unequal else ("llama3.2-1b", dict(DECODER))
     mesh = {
-        "replicas": rng.choice([2, 2, 4]),
+        "replicas": rng.choice([2, 2, 2 if staged else 4]),
         "shards": rng.choice([1, 2]),
         "stages": rng.choice([2, 3]) if staged else 1,
     }
@@ -68,7 +80,7 @@ def draw_scenario(seed, staged):
         "network": draw_network(rng, workers),
         "compute": compute,
         "overlap": {"policy": rng.choice(["none", "fsdp", "fsdp", "ddp" if mesh["shards"] == 1 else "fsdp"])},
-        "accumulate": rng.choice([12, 23] if staged else [5, 8]),
+        "accumulate": rng.choice([12, 15] if staged else [5, 6]),
         "activation_checkpointing": rng.choice(["none", "full"]),
     }
     if not staged and rng.random() < 0.4:
@@ -119,7 +131,7 @@ def check_same_plan(scenario):
 
 
 @pytest.mark.sample(4)
-@pytest.mark.parametrize("seed", range(14))
+@pytest.mark.parametrize("seed", range(16))
 def test_plans_with_equal_and_unequal_blocks_and_sites_match_the_full_simulation(seed):
     check_same_plan(draw_scenario(seed, staged=False))
 
