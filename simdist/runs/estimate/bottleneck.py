@@ -58,6 +58,9 @@ class TimedSteps(RecordedPlan, Protocol):
     def step_seconds(self) -> float: ...
 
     @property
+    def busy(self) -> Mapping[str, float]: ...
+
+    @property
     def split(self) -> Mapping[str, float]: ...
 
 
@@ -182,7 +185,8 @@ def _find_limit(
         return retime(scenario.model_copy(update={"network": Star(bandwidth=1e24, latency=0.0)}), only_rates=False)
 
     # If a pipeline's bubbles are most of the exposed time, no change of the network can save as much.
-    if scenario.mesh.stages > 1 and retime_instantly() - plan.split["compute_seconds"] > exposed / 2:
+    mostly_waiting = plan.split["compute_seconds"] + exposed / 2
+    if scenario.mesh.stages > 1 and (_bound_step_seconds(plan) > mostly_waiting or retime_instantly() > mostly_waiting):
         return "waiting", None
     savings: dict[tuple[Limit, str | None], float] = {}
     for key in list_links():
@@ -203,6 +207,14 @@ def _find_limit(
     savings["latency", None] = unthrottled - retime_instantly()
     savings["waiting", None] = retime_instantly() - plan.split["compute_seconds"]
     return max(savings, key=savings.__getitem__)
+
+
+def _bound_step_seconds(plan: TimedSteps) -> float:
+    """Return a lower bound on the step time on any network: the busiest worker's compute, if all are equally fast."""
+    compute = plan.scenario.compute
+    if compute.speeds or compute.groups or compute.stragglers:
+        return 0.0
+    return sum(plan.busy.values())
 
 
 def _group_tensors(tensor: str, largest_parameters: Mapping[str, tuple[str, ...]]) -> str:

@@ -11,6 +11,7 @@ import numpy as np
 
 from simdist.network.array_types import Floats
 from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.collectives.route_sets import Index
 from simdist.timing.compute.scheduler import ScalarScheduler
 from simdist.timing.graph.closed_form import LinkUse, TaskTimes, is_uncontended
 from simdist.timing.graph.tasks import SKIPPED, StepGraph
@@ -37,31 +38,35 @@ def evaluate_uniform(graph: StepGraph, timer: CollectiveTimer, seconds: Floats, 
     origin, scheduler = float(lag[0]), ScalarScheduler()
     begins: list[float] = []
     ends: list[float] = []
-    free: dict[str, float] = {}
     uses: list[LinkUse] = []
-    for task, duration in zip(graph.tasks, seconds[:, 0].tolist(), strict=True):
-        begin = free.get(task.stream, origin)
-        for earlier in task.after:
-            begin = max(begin, ends[earlier])
+    known: dict[object, tuple[float, float, Index]] = {}
+    for task, dependencies, duration in zip(graph.tasks, graph.dependencies, seconds[:, 0].tolist(), strict=True):
+        begin = origin
+        for earlier in dependencies:
+            if ends[earlier] > begin:
+                begin = ends[earlier]
         op = task.collective
         if op is None:
             begin, end = scheduler.add(begin, duration) if task.computes else (begin, begin + duration)
         elif task.is_diagnostic or duration == SKIPPED:
             end = begin
         else:
-            delays = timer.planner.task_delays(task)
-            durations = timer.compute_constant_durations(op.axis, op.op, task.payload_bytes, op.root)
-            if durations is None:
-                return None
-            if durations.common_seconds is None or not (delays is None or is_uniform(delays)):
-                raise WorkersDifferError
-            start = begin if delays is None else begin + float(delays[0])
-            end = start + durations.common_seconds
+            key = op.axis, op.op, task.payload_bytes, op.root, task.first
+            if key not in known:
+                delays = timer.planner.task_delays(task)
+                durations = timer.compute_constant_durations(*key[:4])
+                if durations is None:
+                    return None
+                if durations.common_seconds is None or not (delays is None or is_uniform(delays)):
+                    raise WorkersDifferError
+                known[key] = 0.0 if delays is None else float(delays[0]), durations.common_seconds, durations.all_links
+            delay, length, links = known[key]
+            start = begin + delay
+            end = start + length
             if end > start:
-                uses.append((start, end, durations.all_links))
+                uses.append((start, end, links))
         begins.append(begin)
         ends.append(end)
-        free[task.stream] = end
     if not is_uncontended(uses, timer.num_links):
         return None
     begin_times, end_times = (np.broadcast_to(np.array(times)[:, None], seconds.shape) for times in (begins, ends))
