@@ -34,6 +34,7 @@ GROUND = {
     "registry",
     "named_config",
     "compute_types",
+    "pass_operators",
     "caller_warnings",
     "user_frames",
     "validation_messages",

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from simdist.compute_types import GradientReadiness
+from simdist.pass_operators import PassOperators
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,7 @@ class ComputeOp:
         kernels: number of kernel launches.
         method: name of the run's optimizer if the operation is part of its update; otherwise empty.
         numbers: number of elements encoded, decoded or compressed; 0 for other computations.
+        operators: for a forward or backward pass, its operators by kind; None if only its FLOPs are known.
     """
 
     flops: float
@@ -41,6 +43,7 @@ class ComputeOp:
     kernels: int = 0
     method: str = ""
     numbers: int = 0
+    operators: PassOperators | None = None
 
 
 @dataclass(frozen=True)

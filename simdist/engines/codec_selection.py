@@ -110,6 +110,7 @@ def describe_local(request: Request) -> ComputeOp | SleepOp:
             request.kernels,
             label.method,
             request.numbers,
+            request.operators,
         )
     if isinstance(request, Sleep):
         return SleepOp(request.seconds)

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 
 from simdist.parallelism.layout import Values
+from simdist.parallelism.pass_order import describe_recomputation
+from simdist.pass_operators import add_operators
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
 
@@ -93,11 +95,14 @@ def _dot(x: Tensor, y: Tensor) -> Tensor:
 async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -> None:
     """Simulate the time of one micro-batch's forward and backward passes, and of the sums over its gradient."""
     job, passes = replica.job, replica.layout.passes
-    flops = sum(segment.scale(scales).forward_flops for segment in passes.forward)
+    forward = [segment.scale(scales) for segment in passes.forward]
+    flops = sum(segment.forward_flops for segment in forward)
+    operators = [segment.forward_operators for segment in forward]
     for segment in (segment.scale(scales) for segment in passes.backward if segment.runs):
-        recomputed = 0.0 if segment.unit.root else getattr(segment.unit.again, job.activation_checkpointing)
-        flops += segment.backward_flops + recomputed * segment.forward_flops
+        recomputed_flops, recomputed = describe_recomputation(segment, job.activation_checkpointing)
+        flops += segment.backward_flops + recomputed_flops
+        operators += [segment.backward_operators, recomputed]
     numel = sum(unit.numel for unit in replica.layout.units)
     traffic = 3 * numel * getattr(torch, job.computes_in).itemsize
-    await worker.compute(flops, "forward and backward", memory_bytes=traffic, format=job.computes_in)
+    await worker._compute_pass(flops, "forward and backward", traffic, job.computes_in, add_operators(operators))
     await worker.compute(3.0 * numel, "sums", memory_bytes=traffic, work="elementwise", kernels=2)

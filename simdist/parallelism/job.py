@@ -18,9 +18,11 @@ from simdist.parallelism.batch_costs import BatchCosts
 from simdist.parallelism.grad_reduction import Compressions, Reduction
 from simdist.parallelism.layout import GradientSync, Layout
 from simdist.parallelism.local_step import GradientRule, GradientTransform
+from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.stage_task import StageTask
 from simdist.parallelism.precision import Precision
 from simdist.parallelism.privacy.mechanism import GaussianMechanism
+from simdist.pass_operators import PassOperators, add_operators
 from simdist.program import MeshShape, Worker
 from simdist.program.objective import MicroBatch, Objective, RngKey, StackedLossFn
 
@@ -254,7 +256,14 @@ class Job:
     async def simulate_passes(self, worker: Worker, what: str, forward: float, backward: float = 0.0) -> None:
         """Simulate the FLOPs of a method's own passes over so many micro-batches, without communication."""
         flops = sum(forward * unit.forward_flops + backward * unit.backward_flops for unit in self.task.units)
-        await worker.labelled(what).compute(flops, what, format=self.computes_in)
+        segments = self.task.stretches or sequential_segments(self.task.units)
+        operators = add_operators(
+            _repeat(part, count)
+            for segment in segments
+            for part, count in ((segment.forward_operators, forward), (segment.backward_operators, backward))
+        )
+        if flops:
+            await worker.labelled(what)._compute_pass(flops, what, 0.0, self.computes_in, operators)
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""
@@ -268,3 +277,10 @@ class Job:
         """Return the scheduled learning rate of the optimizer ``rule`` at ``step``."""
         lr = self.lr_schedule.at_batch_size(step - 1, self.steps, rule.lr, self.batch_size)
         return lr if self.lr_factor is None else lr * self.lr_factor(step)
+
+
+def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
+    """Return the operators of a pass over so many micro-batches. Less than one is a smaller batch."""
+    if operators is None or not micro_batches:
+        return None
+    return operators.resize_batch(micro_batches) if micro_batches < 1 else operators.scale(micro_batches)

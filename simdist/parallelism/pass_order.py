@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from simdist.compute_types import Checkpointing, MatmulDtype
+from simdist.pass_operators import PassOperators, derive_recomputation
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales, ForwardSegment
 
@@ -36,6 +37,7 @@ class SegmentPass(NamedTuple):
         completes: In backward, whether the unit's gradients are complete after this segment.
         frees: Whether the unit's unsharded parameters are freed after this segment.
         stretch: Index of the forward segment in the task, or None if there is none.
+        forward_operators, backward_operators: The operators of the two passes by kind, or None if unknown.
     """
 
     unit: UnitLayout
@@ -47,13 +49,20 @@ class SegmentPass(NamedTuple):
     completes: bool = False
     frees: bool = False
     stretch: int | None = None
+    forward_operators: PassOperators | None = None
+    backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
         """Return the segment with the FLOPs of one batch."""
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
-        return self._replace(forward_flops=self.forward_flops * forward, backward_flops=self.backward_flops * backward)
+        return self._replace(
+            forward_flops=self.forward_flops * forward,
+            backward_flops=self.backward_flops * backward,
+            forward_operators=self.forward_operators and self.forward_operators.resize_batch(forward),
+            backward_operators=self.backward_operators and self.backward_operators.resize_batch(backward),
+        )
 
 
 class PassOrder(NamedTuple):
@@ -68,17 +77,19 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
     All of the root unit's FLOPs come last, as for a root that holds an embedding table (no FLOPs) and the output head.
     """
-    segments = [
-        ForwardSegment(unit.name, unit.forward_flops / unit.calls, unit.backward_flops / unit.calls)
-        for unit in units
-        if not unit.root
-        for _ in range(unit.calls)
-    ]
+    segments = [_describe_call(unit, unit.calls) for unit in units if not unit.root for _ in range(unit.calls)]
     for unit in units:
         if unit.root:
-            last = ForwardSegment(unit.name, unit.forward_flops, unit.backward_flops, begins=not segments)
+            last = _describe_call(unit, 1)._replace(begins=not segments)
             segments = [ForwardSegment(unit.name, 0.0, 0.0, ends=False), *segments, last] if segments else [last]
     return tuple(segments)
+
+
+def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
+    """Return one of the ``calls`` equal calls of a unit as one segment."""
+    forward, backward = (operators and operators.scale(1 / calls) for operators in unit._operators)
+    segment = ForwardSegment(unit.name, unit.forward_flops / calls, unit.backward_flops / calls)
+    return segment._replace(forward_operators=forward, backward_operators=backward)
 
 
 def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSegment], shards: int) -> PassOrder:
@@ -103,8 +114,18 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
         unit = by_name[segment.unit]
         if frees:
             unsharded.discard(unit.name)
-        work = segment.forward_flops, segment.backward_flops, fractions[index] * unit.numel
-        return SegmentPass(unit, gathers, *work, frees=frees, stretch=index)
+        weights = fractions[index] * unit.numel
+        return SegmentPass(
+            unit,
+            gathers,
+            segment.forward_flops,
+            segment.backward_flops,
+            weights,
+            frees=frees,
+            stretch=index,
+            forward_operators=_set_weights(segment.forward_operators, weights),
+            backward_operators=_set_weights(segment.backward_operators, 2 * weights),
+        )
 
     forward = []
     for index, segment in enumerate(stretches):
@@ -141,6 +162,11 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
     return PassOrder(tuple(forward), tuple(backward))
 
 
+def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
+    """Count all of a segment's weights, which include embedding tables and the experts that a stand-in omits."""
+    return operators and operators._replace(weights=weights)
+
+
 def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
     """Return the fraction of its unit's weights that each segment uses, in proportion to its FLOPs."""
     fractions = [0.0] * len(stretches)
@@ -156,35 +182,53 @@ def _weight_fractions(stretches: Sequence[ForwardSegment]) -> list[float]:
     return fractions
 
 
-async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype) -> None:
-    """Simulate the time of a forward segment (part of an FSDP unit's call), which reads its weights once."""
+async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDtype, float8: bool = False) -> None:
+    """Simulate the time of a forward segment (part of an FSDP unit's call), which reads its weights once.
+
+    Args:
+        float8: Whether the matmuls of all units except the root run in float8.
+    """
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
-    await forward.compute(segment.forward_flops, "forward", memory_bytes=weights, format=format, always=True)
+    dtype = _select_matmul_dtype(segment, format, float8)
+    await forward._compute_pass(segment.forward_flops, "forward", weights, dtype, segment.forward_operators)
 
 
 async def compute_backward(
-    worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing
+    worker: Worker, segment: SegmentPass, format: MatmulDtype, checkpointing: Checkpointing, float8: bool = False
 ) -> None:
     """Simulate the time of backward for part of an FSDP unit's call, which reads weights and writes gradients.
 
     Args:
         checkpointing: Activation checkpointing mode, which adds recomputation for every unit except the root.
+        float8: Whether the matmuls of those units run in float8.
     """
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
-    gradient_compute = backward.compute(
-        segment.backward_flops, "backward", memory_bytes=2 * weights, format=format, always=True
+    dtype = _select_matmul_dtype(segment, format, float8)
+    gradients = backward._compute_pass(
+        segment.backward_flops, "backward", 2 * weights, dtype, segment.backward_operators
     )
-    recomputed = getattr(segment.unit.again, checkpointing)
-    if recomputed and not segment.unit.root:
+    flops, operators = describe_recomputation(segment, checkpointing)
+    if getattr(segment.unit.again, checkpointing) and not segment.unit.root and (flops or weights):
         # Issue both in one wave, so that overlap scheduling treats them as a single pass.
-        await together(
-            backward.compute(recomputed * segment.forward_flops, "forward", memory_bytes=weights, format=format),
-            gradient_compute,
-        )
+        await together(backward._compute_pass(flops, "forward", weights, dtype, operators), gradients)
     else:
-        await gradient_compute
+        await gradients
+
+
+def describe_recomputation(segment: SegmentPass, checkpointing: Checkpointing) -> tuple[float, PassOperators | None]:
+    """Return the FLOPs and the operators of the forward pass that activation checkpointing repeats in a segment."""
+    share = 0.0 if segment.unit.root else getattr(segment.unit.again, checkpointing)
+    flops = share * segment.forward_flops
+    if not share or segment.forward_operators is None:
+        return flops, None
+    return flops, derive_recomputation(segment.forward_operators, segment.forward_flops, flops, checkpointing == "full")
+
+
+def _select_matmul_dtype(segment: SegmentPass, format: MatmulDtype, float8: bool) -> MatmulDtype:
+    # Float8 recipes leave the output head in 16 bits.
+    return "float8" if float8 and not segment.unit.root else format
 
 
 def _itemsize(format: MatmulDtype) -> int:

@@ -20,10 +20,12 @@ class Precision:
     Attributes:
         compute: The dtype of gathered parameters, inputs and gradients (FSDP2's ``param_dtype``).
         reduce: The dtype in which gradients are summed (FSDP2's ``reduce_dtype``).
+        _float8: Whether matmuls are timed in float8, which changes no values.
     """
 
     compute: torch.dtype | None = None
     reduce: torch.dtype | None = None
+    _float8: bool = False
 
     def computing(self, x: Tensor) -> Tensor:
         """Cast a floating-point tensor to the compute dtype. Other tensors are returned unchanged."""

@@ -308,7 +308,7 @@ class Replica(ReplicaEvaluation):
         for segment in self.layout.passes.forward:
             for unit in segment.gathers:
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment.scale(scales), self.job.computes_in)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision._float8)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
         for unit in self.layout.units:
             if unit.pieces[0].name not in full:
@@ -351,7 +351,9 @@ class Replica(ReplicaEvaluation):
             for needed in segment.gathers if computes else ():
                 await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))
             if segment.runs and computes:
-                await compute_backward(worker, segment, self.job.computes_in, self.job.activation_checkpointing)
+                await compute_backward(
+                    worker, segment, self.job.computes_in, self.job.activation_checkpointing, self.job.precision._float8
+                )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)
             if not (segment.completes and packed):
                 continue

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
+from simdist.pass_operators import PassOperators
+
 
 class ForwardSegment(NamedTuple):
     """A part of an FSDP unit's forward call that runs without entering another unit.
@@ -17,6 +19,7 @@ class ForwardSegment(NamedTuple):
         begins: Whether this is the first segment of the call. FSDP2 all-gathers the unit before that segment.
         ends: Whether this is the last segment of the call.
         differentiated: Whether the call has a backward pass. False if it runs with gradients disabled.
+        forward_operators, backward_operators: The operators of the two passes by kind, or None if unknown.
     """
 
     unit: str
@@ -25,6 +28,8 @@ class ForwardSegment(NamedTuple):
     begins: bool = True
     ends: bool = True
     differentiated: bool = True
+    forward_operators: PassOperators | None = None
+    backward_operators: PassOperators | None = None
 
 
 #: Factors on the (forward, backward) FLOPs of FSDP units for one batch, by unit name. Units that are absent have 1.

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from simdist.compute_types import GradientReadiness, MatmulDtype, OpClass
+from simdist.pass_operators import PassOperators
 from simdist.program.transfer_labels import Label
 
 
@@ -117,7 +118,7 @@ class Compute:
     """A request to simulate ``flops`` operations that read and write ``memory_bytes`` bytes.
 
     ``work`` is the kind of arithmetic, ``format`` the matmul dtype, ``kernels`` the number of kernel launches and
-    ``numbers`` the number of elements compressed.
+    ``numbers`` the number of elements compressed. A forward or backward pass also has its ``operators``.
     """
 
     flops: float
@@ -128,6 +129,7 @@ class Compute:
     format: MatmulDtype = ""
     kernels: int = 0
     numbers: int = 0
+    operators: PassOperators | None = None
 
 
 @dataclass(frozen=True, eq=False)

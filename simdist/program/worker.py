@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, SupportsIndex
 
 from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass
 from simdist.errors import ProgramError
+from simdist.pass_operators import PassOperators
 from simdist.program.concurrency import together as together
 from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.nonblocking import Handle, begin_transfer
@@ -198,6 +199,14 @@ class Worker:
         if always or flops > 0 or memory_bytes > 0:
             label = self.mesh.workers.label
             await issue_request(Compute(float(flops), float(memory_bytes), what, label, work, format, kernels, numbers))
+
+    async def _compute_pass(
+        self, flops: float, what: str, memory_bytes: float, format: MatmulDtype, operators: PassOperators | None
+    ) -> None:
+        """Simulate the time of a forward or backward pass, which is recorded even if it has no cost."""
+        label = self.mesh.workers.label
+        request = Compute(float(flops), float(memory_bytes), what, label, format=format, operators=operators)
+        await issue_request(request)
 
     async def sleep(self, seconds: float) -> None:
         """Idle for ``seconds`` of simulated time."""

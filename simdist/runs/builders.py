@@ -191,7 +191,7 @@ def build_precision(scenario: Scenario) -> Precision:
     """Return the mixed-precision dtypes for computation and gradient reduction."""
     names = (scenario.precision.param_dtype, scenario.precision.reduce_dtype)
     compute, reduce = (None if name is None else torch_dtype(name) for name in names)
-    return Precision(compute, reduce)
+    return Precision(compute, reduce, scenario.precision.matmul == "fp8")
 
 
 def build_wiring(scenario: Scenario) -> WireCodecs:

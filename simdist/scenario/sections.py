@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, ValidationInfo, field_validator
 
@@ -66,11 +66,16 @@ class PrecisionSettings(Settings):
         param_dtype: dtype of all-gathered parameters, forward inputs and gradients. Null uses the run's ``dtype``.
         reduce_dtype: dtype in which gradients are summed over micro-batches and workers. Null uses ``param_dtype``.
         output_dtype: dtype to which the model output is cast before the loss. Null leaves the output unchanged.
+        matmul: ``fp8`` times the matmuls of all units but the root at the device's float8 rate. Values, bytes and
+            memory remain those of ``param_dtype``.
     """
 
     param_dtype: DtypeName | None = None
     reduce_dtype: DtypeName | None = None
     output_dtype: DtypeName | None = None
+    matmul: Literal["fp8"] | None = None
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"matmul"})
 
 
 AttackSetting: TypeAlias = Annotated[

@@ -177,10 +177,13 @@ class AsyncServerProgram(ServerProgram):
     async def simulate_compute(self, worker: Worker, scales: CostScales | None = None) -> None:
         """Simulate the compute time of one micro-batch's passes, issued as one group of operations."""
         job, passes = self.job, self.passes
-        forward = [compute_forward(worker, segment.scale(scales), job.computes_in) for segment in passes.forward]
+        forward = [
+            compute_forward(worker, segment.scale(scales), job.computes_in, job.precision._float8)
+            for segment in passes.forward
+        ]
         checkpointing = job.activation_checkpointing
         backward = [
-            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing)
+            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing, job.precision._float8)
             for segment in passes.backward * (1 + sum(one.extra_backward_passes for one in job.transforms))
             if segment.runs
         ]

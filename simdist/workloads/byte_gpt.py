@@ -24,6 +24,7 @@ from simdist.workloads.byte_gpt_stacked import NORM_EPS, StackedByteGPTLoss
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
+from simdist.workloads.fused_kernel_memory import is_loss_fused
 from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import METRIC_SUFFIX, ResidualStream, normalize_by_metric
 from simdist.workloads.workload import Footprint, ParamSpec, Size, Workload, workloads
@@ -187,7 +188,7 @@ class ByteGPTTask(BaseDecoderTask):
         return StackedByteGPTLoss(self.settings.depth, self.settings.heads, tables, self.output_dtype)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
-        key = type(self), self.settings, dtype, self.output_dtype or dtype, checkpointing
+        key = type(self), self.settings, dtype, self.output_dtype or dtype, checkpointing, is_loss_fused()
         if key not in _footprints:
             _footprints[key] = super().footprints(dtype, checkpointing)
         return _footprints[key]

@@ -9,11 +9,13 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import Checkpointing
+from simdist.pass_operators import count_attended_keys
 from simdist.workloads.activation_memory import measure_footprint
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_blocks import Params, PositionTables, cross_entropy, select_params
-from simdist.workloads.flops import cost_of
+from simdist.workloads.flops import PassCost, cost_of
+from simdist.workloads.fused_kernel_memory import is_loss_fused
 from simdist.workloads.partition import Partition
 from simdist.workloads.stages import Layer, run_layers
 from simdist.workloads.workload import Footprint, ParamSpec, Task, Unit
@@ -32,6 +34,8 @@ class BaseDecoderTask(Task):
 
     #: The device on which FLOPs are counted (see :func:`cost_of`), or None for the default device.
     _counting_device: ClassVar[torch.device | None] = META
+    #: The most keys that a query attends to, or None for all.
+    _window: int | None = None
 
     def __init__(
         self,
@@ -112,8 +116,17 @@ class BaseDecoderTask(Task):
         tokens = x.new_zeros((1, self._context + 1), dtype=torch.int64)
         tables = self._make_tables(torch.float32, x.device)
         block = cost_of(partial(self._apply_block, tables), self._block_shapes, x).times(batch)
+        block = self._mask_attention(block)
         head = cost_of(partial(self._run_head, batch=(tokens,)), self._root_shapes, x, self._embeddings).times(batch)
         return (head.unit("root", root), *(block.unit(f"blocks.{i}", specs) for i, specs in enumerate(blocks)))
+
+    def _mask_attention(self, block: PassCost) -> PassCost:
+        """Return a block's cost without the time of the masked scores, which were counted with no mask."""
+        assert block.operators is not None
+        keys = min(self._window or self._context, self._context)
+        share = count_attended_keys(self._context, keys) / keys
+        operators = block.operators._replace(attention_executed=share * block.operators.attention_flops)
+        return block._replace(operators=operators)
 
     def footprints(self, dtype: torch.dtype, checkpointing: Checkpointing) -> tuple[Footprint, ...]:
         """Measure the activation memory of the embedding, of each block, and of the output head with the loss."""
@@ -125,7 +138,7 @@ class BaseDecoderTask(Task):
 
         def compute_loss(params: Params, x: Tensor) -> Tensor:
             logits.append(self._read_out(params, x))
-            return cross_entropy(logits[-1], tokens, self.output_dtype)
+            return cross_entropy(logits[-1], tokens, None if is_loss_fused() else self.output_dtype)
 
         first = measure_footprint(self._embed, self._root_shapes, tokens, dtype, constants)
         each = measure_footprint(run_block, self._block_shapes, x, dtype, constants, checkpointing)

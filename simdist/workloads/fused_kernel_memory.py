@@ -7,7 +7,10 @@ one statistic per row. The stand-ins save the same tensors as those kernels and 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from types import FunctionType
 from typing import Any
 
@@ -15,6 +18,25 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+
+_fuses_loss = ContextVar("fuses_loss", default=False)
+#: The attribute of a tensor that was cast from another, which it references weakly.
+_CAST_FROM = "_simdist_cast_from"
+
+
+@contextmanager
+def fusing_loss(enabled: bool) -> Iterator[None]:
+    """Choose whether :class:`FusedKernels` also replaces the cross entropy within the block."""
+    token = _fuses_loss.set(enabled)
+    try:
+        yield
+    finally:
+        _fuses_loss.reset(token)
+
+
+def is_loss_fused() -> bool:
+    """Return whether the caller is within an enabled :func:`fusing_loss`."""
+    return _fuses_loss.get()
 
 
 class FusedKernels(TorchFunctionMode):
@@ -27,17 +49,22 @@ class FusedKernels(TorchFunctionMode):
         if func is F.scaled_dot_product_attention:
             return _attend(*args, **kwargs)
         if func is F.multi_head_attention_forward:
-            return _with_fused_attention(func)(*args, **kwargs)
-        return func(*args, **kwargs)
+            return replace_attention(func, _attend)(*args, **kwargs)
+        if func is F.cross_entropy and is_loss_fused():
+            return _cross_entropy(*args, **kwargs)
+        out = func(*args, **kwargs)
+        if func in (Tensor.float, Tensor.to) and is_loss_fused() and out is not args[0]:
+            setattr(out, _CAST_FROM, weakref.ref(args[0]))
+        return out
 
 
-def _with_fused_attention(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a copy of a ``torch.nn.functional`` function that calls :func:`_attend` for attention.
+def replace_attention(function: Callable[..., Any], attend: Callable[..., Tensor]) -> Callable[..., Any]:
+    """Return a copy of a ``torch.nn.functional`` function that calls ``attend`` for attention.
 
     PyTorch disables a mode while the mode handles a call, so the mode cannot intercept the inner call itself.
     ``torch.overrides.redispatch_function`` would allow that, but older supported PyTorch versions lack it.
     """
-    namespace = {**function.__globals__, "scaled_dot_product_attention": _attend}
+    namespace = {**function.__globals__, "scaled_dot_product_attention": attend}
     copy = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, function.__closure__)
     copy.__kwdefaults__ = function.__kwdefaults__
     # The function passes itself, looked up by its global name, to any enclosing mode.
@@ -72,6 +99,27 @@ def _attend(
         return flash_out
     out: Tensor = _Attention.apply(query, key, value)  # type: ignore[no-untyped-call]  # torch leaves it without types
     return out
+
+
+def _cross_entropy(input: Tensor, target: Tensor, *args: Any, reduction: str = "mean", **kwargs: Any) -> Tensor:
+    """Emulate a fused cross entropy, which reads the logits as they were before any cast to float32."""
+    source = getattr(input if input._base is None else input._base, _CAST_FROM, lambda: None)()
+    shape = (input.shape[0], *input.shape[2:]) if reduction == "none" else ()
+    out: Tensor = _Loss.apply(input if source is None else source, shape)  # type: ignore[no-untyped-call]  # torch leaves it without types
+    return out
+
+
+class _Loss(torch.autograd.Function):
+    """Fused cross entropy stand-in that saves the logits, and allocates only their gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, logits: Tensor, shape: tuple[int, ...]) -> Tensor:
+        ctx.save_for_backward(logits)
+        return logits.new_empty(shape, dtype=torch.float32)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        return torch.empty_like(ctx.saved_tensors[0]), None
 
 
 class _Norm(torch.autograd.Function):

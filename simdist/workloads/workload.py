@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeAlias
 
@@ -21,6 +21,7 @@ from simdist.compat.legacy_activation_memory import derive_footprints
 from simdist.compat.legacy_mixins import LegacyTask
 from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
 from simdist.errors import InputError
+from simdist.pass_operators import PassOperators
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.registry import Registry
@@ -83,6 +84,7 @@ class Unit:
             frozen.
         again: Fractions of the forward FLOPs that activation checkpointing recomputes.
         gradients: When the gradients of the trained parameters become ready. Empty if unknown.
+        _operators: The operators of its forward and backward pass by kind, if it is called once and they are known.
     """
 
     name: str
@@ -94,6 +96,7 @@ class Unit:
     differentiated: bool = True
     again: RecomputeFractions = FULL_RECOMPUTE
     gradients: InOrder = ()
+    _operators: tuple[PassOperators | None, PassOperators | None] = field(default=(None, None), repr=False)
 
 
 class Footprint(NamedTuple):

@@ -17,6 +17,7 @@ from simdist.engines.forward_backward import BackwardResult
 from simdist.engines.inline import EagerGradients
 from simdist.engines.lockstep import to_python_scalar
 from simdist.errors import ProgramError, SimdistError, trap_exit
+from simdist.pass_operators import PassOperators
 from simdist.program import Worker
 from simdist.program.offers import StepCall, StepResult
 from simdist.program.program import Program
@@ -161,7 +162,7 @@ class WorkerRunner:
 def _save_result(result: BackwardResult | StepResult | None) -> Any:
     if not isinstance(result, StepResult):
         return result and to_plain(result)
-    waves = [[asdict(request) for request in wave] for wave in result.waves]
+    waves = [list(map(_save_compute, wave)) for wave in result.waves]
     return {"state": to_plain(result.state), "report": result.report, "waves": waves}
 
 
@@ -172,8 +173,20 @@ def _pop_result(saved: list[Any], offer: Offer) -> BackwardResult | StepResult |
     if not (saved and saved[-1] and "waves" in saved[-1]):
         return None
     result = saved.pop()
-    waves = [tuple(Compute(**{**one, "label": Label(**one["label"])}) for one in wave) for wave in result["waves"]]
+    waves = [tuple(map(_restore_compute, wave)) for wave in result["waves"]]
     return StepResult(from_plain(offer.state, result["state"]), result["report"], waves)
+
+
+def _save_compute(request: Any) -> dict[str, Any]:
+    fields = asdict(request)
+    return {**fields, "operators": fields["operators"] and tuple(fields["operators"])}
+
+
+def _restore_compute(fields: dict[str, Any]) -> Compute:
+    operators = fields.get("operators")
+    return Compute(
+        **{**fields, "label": Label(**fields["label"]), "operators": operators and PassOperators(*operators)}
+    )
 
 
 def wrap_worker_error(worker: int, error: Exception) -> ProgramError:

@@ -6,12 +6,14 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 
 import torch
 
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import to_matmul_dtype
 from simdist.launcher.rank.operator_counter import OperatorCounter
+from simdist.pass_operators import add_operators
 
 #: Optimizers whose updates are elementwise, and so have no FLOPs to count. A subclass may do more.
 _ELEMENTWISE_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
@@ -111,10 +113,15 @@ class FlopMeter(ComputeMeter):
         ops = []
         for (factorizes, dtype), flops in counts.items():
             work = "training" if purpose in ("forward", "backward") else "factorisation" if factorizes else "products"
-            ops.append(ComputeOp(flops, 0.0, purpose, "", purpose, work, to_matmul_dtype(dtype), method=method))
+            op = ComputeOp(flops, 0.0, purpose, "", purpose, work, to_matmul_dtype(dtype), method=method)
+            if work == "training":
+                calls = self._counter.calls[factorizes, dtype]
+                op = replace(op, operators=add_operators(call.scale(count) for call, count in calls.items()))
+            ops.append(op)
         if self._update_bytes:
             ops.append(ComputeOp(0.0, self._update_bytes, purpose, "", "update", "elementwise", "", 1, method))
         counts.clear()
+        self._counter.calls.clear()
         self._update_bytes = 0.0
         return ops
 

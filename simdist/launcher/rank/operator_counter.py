@@ -8,7 +8,7 @@ that key, after autograd, autocast and tensor subclasses have reduced it to oper
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -17,9 +17,11 @@ from typing import Any
 import torch
 from torch.library import Library
 
+from simdist.pass_operators import PassOperators
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
 from simdist.workloads.flops.operation import Formula, make_operation
+from simdist.workloads.flops.operator_kinds import computes_gradient, describe_call
 
 _KEY = "BackendSelect"
 _LATER_KEYS = torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.BackendSelect)
@@ -51,11 +53,13 @@ class OperatorCounter:
 
     Attributes:
         flops: The sums by (whether the operator is a factorization, dtype of its first input).
+        calls: For the same keys, how often each distinct call ran.
         unknown: The names of the operators that ran without a formula.
     """
 
     def __init__(self) -> None:
         self.flops: dict[tuple[bool, torch.dtype], float] = defaultdict(float)
+        self.calls: dict[tuple[bool, torch.dtype], Counter[PassOperators]] = defaultdict(Counter)
         self.unknown: set[str] = set()
 
     def start(self, on_read: Callable[[], None]) -> None:
@@ -90,7 +94,7 @@ class OperatorCounter:
         finally:
             _state.counter = self
         if flops and not next(tensors_in(args)).is_meta:
-            self._add(op, args, flops)
+            self._add(op, args, kwargs, out, flops)
         return out
 
     def _apply(self, formula: Formula, op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
@@ -103,8 +107,10 @@ class OperatorCounter:
             self.unknown.add(op.name())
             return 0.0
 
-    def _add(self, op: Any, args: Any, flops: float) -> None:
-        self.flops["linalg" in op.name(), next(tensors_in(args)).dtype] += flops
+    def _add(self, op: Any, args: Any, kwargs: dict[str, Any], out: Any, flops: float) -> None:
+        key = ("linalg" in op.name(), next(tensors_in(args)).dtype)
+        self.flops[key] += flops
+        self.calls[key][describe_call(op, make_operation(op, args, kwargs, out), flops, computes_gradient())] += 1
 
 
 def count_skipped(op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
@@ -117,7 +123,7 @@ def count_skipped(op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float
         return 0.0
     with counter.pause():
         if flops := counter._apply(formula, op, args, kwargs, out):
-            counter._add(op, args, flops)
+            counter._add(op, args, kwargs, out, flops)
     return flops
 
 
@@ -163,7 +169,7 @@ def _register_kernel(op: Any) -> None:
 
 def _make_product_kernel(op: Any) -> Callable[..., Any]:
     """Return the kernel of a matrix product, which applies the formula once for each pair of dense shapes."""
-    run, formula, counts = op._handle.redispatch_boxed, FORMULAS[op._opname], dict[Any, float]()
+    run, formula, counts = op._handle.redispatch_boxed, FORMULAS[op._opname], dict[Any, tuple[float, PassOperators]]()
 
     def multiply(keys: Any, *args: Any, **kwargs: Any) -> Any:
         if (counter := _state.counter) is None or (later := keys & _LATER_KEYS).raw_repr() != _DENSE_CPU:
@@ -173,11 +179,16 @@ def _make_product_kernel(op: Any) -> Callable[..., Any]:
             out = run(later, *args, **kwargs)
         finally:
             _state.counter = counter
-        shapes = args[-2].shape, args[-1].shape, (dtype := out.dtype)
-        if (flops := counts.get(shapes)) is None:
-            flops = counts[shapes] = formula(make_operation(op, args, kwargs, out))
+        backward = computes_gradient()
+        shapes = (args[0].shape, args[-2].shape, args[-2].stride(), args[-1].shape, out.dtype, backward)
+        if shapes not in counts:
+            operation = make_operation(op, args, kwargs, out)
+            flops = formula(operation)
+            counts[shapes] = flops, describe_call(op, operation, flops, backward)
+        flops, call = counts[shapes]
         if flops:
-            counter.flops[False, dtype] += flops
+            counter.flops[False, out.dtype] += flops
+            counter.calls[False, out.dtype][call] += 1
         return out
 
     return multiply

@@ -11,6 +11,7 @@ import numpy as np
 from simdist.errors import InputError, suggest
 from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.stage_task import SplitModel, StageTask
+from simdist.pass_operators import add_operators
 from simdist.program.forward_segment import ForwardSegment
 from simdist.workloads.stages import Stage
 from simdist.workloads.workload import ParamSpec, Task, Unit
@@ -138,6 +139,8 @@ def _build_stage(
         segments[number]._replace(
             forward_flops=sum(segments[other].forward_flops for other in part),
             backward_flops=sum(segments[other].backward_flops for other in part),
+            forward_operators=add_operators(segments[other].forward_operators for other in part),
+            backward_operators=add_operators(segments[other].backward_operators for other in part),
         )
         for number, part in zip(kept, covered, strict=True)
     ]

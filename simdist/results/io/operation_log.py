@@ -29,6 +29,7 @@ from simdist.communication.descriptors import (
 from simdist.communication.event_log import EventLog
 from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError, format_command
+from simdist.pass_operators import PassOperators
 from simdist.program.mesh_shape import AXES, parse_axis
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.schemas import MeshChange
@@ -46,7 +47,7 @@ _KINDS: dict[str, type[Op]] = {
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _LANES, _ACTIONS = ("main", "device", "callback", "group", "own"), ("run", "issue", "wait")
-_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness)}
+_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, PassOperators)}
 
 
 class ProgramFile:
@@ -205,7 +206,9 @@ def _serialize_fields(op: Any) -> dict[str, Any]:
     # dataclasses.asdict copies every value, which takes seconds for a large model.
     fields = {name: value for name, value in _get_fields(op).items() if value is not None and value != ()}
     for name in fields.keys() & {"encode", "decode"}:
-        fields[name] = _get_fields(fields[name])
+        fields[name] = _serialize_fields(fields[name])
+    if "operators" in fields:
+        fields["operators"] = op.operators._asdict()
     if "gradients" in fields:
         fields["gradients"] = tuple(map(_get_fields, op.gradients))
     return {**fields, "then": _serialize_fields(op.then)} if "then" in fields else fields
@@ -224,6 +227,9 @@ def _parse_op(fields: dict[str, Any]) -> Op:
         if name in fields:
             fields[name] = ComputeOp(**fields[name])
             _check_types(fields[name])
+    if "operators" in fields:
+        fields["operators"] = PassOperators(**fields["operators"])
+        _check_types(fields["operators"])
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
     if "after" in fields:
@@ -247,7 +253,7 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     return op
 
 
-def _check_types(op: Op | GradientReadiness) -> None:
+def _check_types(op: Op | GradientReadiness | PassOperators) -> None:
     for name, kind in _TYPES[type(op)].items():
         value = getattr(op, name)
         if kind is str:

@@ -25,13 +25,16 @@ class LaunchRecord:
 
     Args:
         add_row: Called with each row of ``steps.parquet``.
+        started: The monotonic time at which the launch began; by default, now.
 
     Attributes:
         log: The operations of all ranks.
         step_counts: The number of steps in the log, by rank.
     """
 
-    def __init__(self, conditions: Conditions, add_row: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(
+        self, conditions: Conditions, add_row: Callable[[dict[str, Any]], None], started: float | None = None
+    ) -> None:
         workers, timeline = conditions.workers, build_timeline(conditions)
         self._compute, self._passes = build_compute(conditions), tuple[ComputeOp, ...]()
         check_units(self._compute.profile or {}, [""], self._compute.source)
@@ -43,11 +46,12 @@ class LaunchRecord:
         self._structures: dict[tuple[int, int], list[int]] = {}
         #: Each rank's latest step. It is held back, because what follows the last step is counted with it.
         self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
-        self._sent, self._start = 0, time.monotonic()
+        self._sent = 0
+        self.started = time.monotonic() if started is None else started
 
     @property
     def wall_seconds(self) -> float:
-        return time.monotonic() - self._start
+        return time.monotonic() - self.started
 
     def add(self, record: StepRecord) -> None:
         """Take in one rank's step, and simulate all steps that are now complete."""

@@ -149,6 +149,8 @@ class SidePasses:
             for unit in segment.gathers if local and job.reshard_after_forward else ():
                 await self._layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if backward:
-                await compute_backward(worker, segment, job.computes_in, job.activation_checkpointing)
+                await compute_backward(
+                    worker, segment, job.computes_in, job.activation_checkpointing, job.precision._float8
+                )
             else:
-                await compute_forward(worker, segment, job.computes_in)
+                await compute_forward(worker, segment, job.computes_in, job.precision._float8)

@@ -226,9 +226,19 @@ class CodedProgram(ServerProgram):
         job, passes = self.job, self.replica.layout.passes
         segments = []
         for scales in batches:
-            segments += [partial(compute_forward, worker, one.scale(scales), job.computes_in) for one in passes.forward]
             segments += [
-                partial(compute_backward, worker, one.scale(scales), job.computes_in, job.activation_checkpointing)
+                partial(compute_forward, worker, one.scale(scales), job.computes_in, job.precision._float8)
+                for one in passes.forward
+            ]
+            segments += [
+                partial(
+                    compute_backward,
+                    worker,
+                    one.scale(scales),
+                    job.computes_in,
+                    job.activation_checkpointing,
+                    job.precision._float8,
+                )
                 for one in passes.backward
                 if one.runs
             ]

@@ -2,7 +2,8 @@
 
 ``counter`` intercepts the operations. ``matmul``, ``convolutions``, ``attention``, ``recurrent`` and ``linear_algebra``
 hold the formulas. ``zero_flop_ops`` lists the operations counted as free, and ``untraced_ops`` handles work that
-bypasses the dispatcher. ``stand_ins`` has operators that declare the FLOPs of a fused kernel.
+bypasses the dispatcher. ``stand_ins`` has operators that declare the FLOPs of a fused kernel. ``operator_kinds``
+describes a call for the model of GPU time.
 """
 
 from simdist.workloads.flops.cost import PassCost, again, cost_of, count_flops

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
 from simdist.compute_types import GradientReadiness, RecomputeFractions
+from simdist.pass_operators import ATTENTION_BACKWARD, PassOperators, derive_backward
 from simdist.workloads.flops.counter import FlopCounter
 from simdist.workloads.flops.grad_readiness import Completions
 from simdist.workloads.workload import InOrder, ParamSpec, Unit
@@ -22,22 +23,25 @@ class PassCost(NamedTuple):
     Attributes:
         again: Fractions of the forward FLOPs that activation checkpointing recomputes.
         gradients: When each parameter's gradient becomes ready during the backward pass, earliest first.
+        operators: The operators of the forward pass by kind, or None if unknown.
     """
 
     forward: float
     backward: float
     again: RecomputeFractions
     gradients: InOrder = ()
+    operators: PassOperators | None = None
 
     def times(self, count: float) -> PassCost:
         """Return the cost for a batch that is ``count`` times as large."""
-        return PassCost(self.forward * count, self.backward * count, self.again, self.gradients)
+        operators = self.operators and self.operators.resize_batch(count)
+        return PassCost(self.forward * count, self.backward * count, self.again, self.gradients, operators)
 
     def unit(self, name: str, specs: tuple[ParamSpec, ...]) -> Unit:
         """Return an FSDP unit with these FLOPs and the parameters ``specs``. It is the root unit if named ``root``."""
-        return Unit(
-            name, specs, self.forward, self.backward, name == "root", again=self.again, gradients=self.gradients
-        )
+        backward = self.operators and derive_backward(self.operators, self.forward, self.backward, ATTENTION_BACKWARD)
+        unit = Unit(name, specs, self.forward, self.backward, name == "root")
+        return replace(unit, again=self.again, gradients=self.gradients, _operators=(self.operators, backward))
 
 
 def cost_of(
@@ -79,7 +83,7 @@ def cost_of(
     seen |= {name: GradientReadiness(params[name].numel()) for name in before}
     indices = {name: index for index, name in enumerate(params)}
     gradients = tuple(((indices[name],), gradient) for name, gradient in seen.items())
-    return PassCost(forward.flops, backward.flops, again(forward.flops, *done), gradients)
+    return PassCost(forward.flops, backward.flops, again(forward.flops, *done), gradients, forward._sum_operators())
 
 
 def again(flops: float, needed: float, spared: float) -> RecomputeFractions:

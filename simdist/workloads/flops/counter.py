@@ -1,8 +1,8 @@
 """Dispatch mode that counts FLOPs and records the operations it cannot count.
 
 One multiply-add is 2 FLOPs. Elementwise operations (norms, activations, rotary embeddings, residual sums, gathers,
-softmax) count as zero: they are a few percent of a transformer's arithmetic, and their memory-bandwidth cost is covered
-by the assumed model FLOPs utilization (the setting ``compute.mfu``).
+softmax) count as zero: they are a few percent of a transformer's arithmetic, and their memory traffic is estimated from
+the results of the other operations (:mod:`simdist.pass_operators`).
 
 The counter measures model FLOPs, so the result does not depend on the device or its kernels. Recomputation by the
 module (``torch.utils.checkpoint``) counts, but recomputation inside a kernel does not (see
@@ -17,16 +17,24 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
+from simdist.pass_operators import PassOperators, add_operators
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.linear_algebra import LINALG_FORMULAS
 from simdist.workloads.flops.matmul import MATMUL_FORMULAS
-from simdist.workloads.flops.operation import Formula, make_operation
+from simdist.workloads.flops.operation import Formula, get_formula_name, make_operation
+from simdist.workloads.flops.operator_kinds import (
+    computes_gradient,
+    describe_attention,
+    describe_call,
+    find_causal_share,
+)
 from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
 from simdist.workloads.flops.stand_ins import STAND_IN_FORMULAS
 from simdist.workloads.flops.untraced_ops import UntracedOpsMode, as_written
@@ -79,12 +87,15 @@ class FlopCounter(EagerDispatchMode):
         self._matmul_counts: dict[int, int] = defaultdict(int)
         self.moved: dict[int, float] = defaultdict(float)
         self.unknown: dict[str, tuple[int, float]] = {}
+        #: Per owner, the operators of forward passes, which includes those that a backward pass recomputes.
+        self._operators: dict[int, list[PassOperators]] = defaultdict(list)
+        self._in_attention = False
         self._owner = owner
         self._count_recompute = again
         self._op_cache: dict[Any, tuple[Formula | None, bool]] = {}
         #: Uninitialized tensors by storage ID. Keeping them alive prevents the IDs from being reused.
         self._uninitialized: dict[int, Tensor] = {}
-        self._untraced = UntracedOpsMode(self.note)
+        self._untraced = UntracedOpsMode(self._note_kernel, self._attend)
         self._contexts = ExitStack()
         self._depth = 0
 
@@ -138,13 +149,49 @@ class FlopCounter(EagerDispatchMode):
             try:
                 flops = self._flops(func, formula, args, kwargs, out)
                 self.by_owner[owner] += flops
-                if self._is_saved(_name(func), owner):
+                if self._is_saved(get_formula_name(func), owner):
                     self.spared[owner] += flops
+                if flops and not (computes_gradient() or self._in_attention):
+                    operation = make_operation(func, args, kwargs, out)
+                    self._operators[owner].append(describe_call(func, operation, flops))
             except Exception:  # the formula does not support these arguments, such as nested tensors
                 self._add_unknown(func._schema.name, _total_bytes((args, kwargs, out)))
-        elif _name(func) in _EMPTY_OPS and out.numel():
+        elif get_formula_name(func) in _EMPTY_OPS and out.numel():
             self._uninitialized[storage_of(out)] = out
         return out
+
+    def _sum_operators(self, owners: Iterable[int] = (0,)) -> PassOperators:
+        """Return the operators that the given owners ran in forward passes."""
+        return add_operators(call for owner in owners for call in self._operators[owner]) or PassOperators()
+
+    def _attend(
+        self,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        attn_mask: Tensor | None = None,
+        dropout_p: float = 0.0,
+        is_causal: bool = False,
+        **options: Any,
+    ) -> Tensor:
+        """Run attention, and record it as one fused kernel. Such a kernel skips no blocks of an explicit mask."""
+        before = self.flops
+        self._in_attention = True
+        try:
+            out = F.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, is_causal, **options)
+        finally:
+            self._in_attention = False
+        if not query.is_nested:
+            share = find_causal_share(query, key) if is_causal else 1.0
+            self._operators[self._owner()].append(describe_attention(query, key, value, self.flops - before, share))
+        return out
+
+    def _note_kernel(
+        self, name: str, size: float, flops: float | None = None, operators: PassOperators | None = None
+    ) -> None:
+        self.note(name, size, flops)
+        if operators is not None:
+            self._operators[self._owner()].append(operators)
 
     def _is_saved(self, name: str, owner: int) -> bool:
         if name in ("mm", "addmm"):
@@ -154,7 +201,7 @@ class FlopCounter(EagerDispatchMode):
 
     def _flops(self, func: Any, formula: Formula, args: Any, kwargs: Any, out: Any) -> float:
         op = make_operation(func, args, kwargs, out)
-        again = RECOMPUTE_FORMULAS.get(_name(func)) if self._count_recompute else None
+        again = RECOMPUTE_FORMULAS.get(get_formula_name(func)) if self._count_recompute else None
         return formula(op) + (again(op) if again is not None else 0.0)
 
     def note(self, name: str, size: float, flops: float | None = None) -> None:
@@ -187,7 +234,7 @@ class FlopCounter(EagerDispatchMode):
 
 def find_formula(func: Any) -> Formula | None:
     """Return the FLOP formula of an operator, or None if it is unknown."""
-    name = _name(func)
+    name = get_formula_name(func)
     if name in FORMULAS:
         return FORMULAS[name]
     registered = flop_registry.get(func._overloadpacket)
@@ -199,12 +246,6 @@ def find_formula(func: Any) -> Formula | None:
 def _is_plain(x: Tensor) -> bool:
     """Return whether ``x`` is dense and not nested, so that the standard decompositions apply."""
     return x.layout is torch.strided and not x.is_nested
-
-
-def _name(func: Any) -> str:
-    """Return the operator's key in the formula tables. In-place variants map to the out-of-place name."""
-    space, _, name = func._schema.name.partition("::")
-    return str(name.rstrip("_") if space == "aten" else func._schema.name)
 
 
 def storage_of(x: Tensor) -> int:

@@ -41,6 +41,12 @@ def make_operation(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], 
     return Operation(dict(zip(arguments, args, strict=False), **kwargs), out, _needed_grads(name))
 
 
+def get_formula_name(func: Any) -> str:
+    """Return the operator's key in the formula tables. In-place variants map to the out-of-place name."""
+    space, _, name = func._schema.name.partition("::")
+    return str(name.rstrip("_") if space == "aten" else func._schema.name)
+
+
 @cache
 def _read_schema(func: Any) -> tuple[str, tuple[str, ...]]:
     """Return the names of an operator and of its arguments."""

@@ -13,12 +13,16 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
+from simdist.pass_operators import PassOperators
 from simdist.workloads.flops.attention import attention_flops
+from simdist.workloads.flops.operator_kinds import describe_attention
+from simdist.workloads.fused_kernel_memory import replace_attention
 
 #: Methods that export a tensor to another library, with the name to report.
 _EXPORT_METHODS = {
@@ -39,22 +43,34 @@ def as_written() -> Iterator[None]:
 
 
 class RecordWork(Protocol):
-    """Callback that records an operation's name, bytes moved and FLOPs (None if unknown)."""
+    """Callback that records an operation's name, bytes moved, FLOPs (None if unknown) and kind."""
 
-    def __call__(self, name: str, size: float, flops: float | None = None) -> None: ...
+    def __call__(
+        self, name: str, size: float, flops: float | None = None, operators: PassOperators | None = None
+    ) -> None: ...
 
 
 class UntracedOpsMode(TorchFunctionMode):
-    """Torch function mode that reports work bypassing PyTorch's dispatcher to the callback ``note``."""
+    """Torch function mode that reports work bypassing PyTorch's dispatcher to the callback ``note``.
 
-    def __init__(self, note: RecordWork) -> None:
+    Args:
+        attend: Runs in place of ``F.scaled_dot_product_attention``, which is one kernel on a GPU but reaches the
+            dispatcher in pieces on other devices.
+    """
+
+    def __init__(self, note: RecordWork, attend: Callable[..., Tensor] = F.scaled_dot_product_attention) -> None:
         super().__init__()
         self._note = note
+        self._attend = attend
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if isinstance(func, torch._ops.HigherOrderOperator):
             return self._higher_order(func, args, kwargs)
+        if func is F.scaled_dot_product_attention:
+            return self._attend(*args, **kwargs)
+        if func is F.multi_head_attention_forward:
+            return replace_attention(func, self._attend)(*args, **kwargs)
         if func in _EXPORT_METHODS and args[0].is_floating_point():
             # Integer and boolean tensors are usually exported for bookkeeping, not for computation.
             self._note(_EXPORT_METHODS[func], float(args[0].numel() * args[0].element_size()))
@@ -71,7 +87,8 @@ class UntracedOpsMode(TorchFunctionMode):
         with _disable_current_modes():
             out = torch.compiler.disable(func)(*args, **kwargs)
         size = sum(x.numel() * x.element_size() for x in tree_leaves((args, out)) if isinstance(x, Tensor))
-        self._note(f"higher_order::{name}", float(size), _flex(name, args))
+        operators = _describe_flex(args[0], args[1], args[2], args[4]) if name == "flex_attention" else None
+        self._note(f"higher_order::{name}", float(size), _flex(name, args), operators)
         return out
 
 
@@ -80,6 +97,17 @@ def _flex(name: str, args: Any) -> float | None:
     if name == "flex_attention":
         return attention_flops(*args[:3])
     return 2 * attention_flops(*args[:3]) if name == "flex_attention_backward" else None
+
+
+def _describe_flex(query: Tensor, key: Tensor, value: Tensor, block_mask: tuple[Any, ...]) -> PassOperators:
+    """Describe ``flex_attention`` by the blocks that its mask keeps, or by all if the mask has no values."""
+    partial_blocks, indices, full_blocks = block_mask[2:5]
+    share = 1.0
+    if not indices.is_meta:
+        with _disable_current_modes():
+            kept = partial_blocks if full_blocks is None else partial_blocks + full_blocks
+            share = int(kept.sum()) / indices.numel()
+    return describe_attention(query, key, value, attention_flops(query, key, value), share)
 
 
 def _cond(predicate: Any, true: Callable[..., Any], false: Callable[..., Any], operands: Any) -> Any:

@@ -1,7 +1,7 @@
 """Stand-ins for the attention functions and masks of transformers.
 
-A query costs as many keys as its window, chunk or sparse selection holds. As for any attention, a causal mask is not
-subtracted. Arguments have the names that transformers uses.
+A query costs as many keys as its window, chunk or sparse selection holds. As for any attention, a causal mask
+reduces the time but not the FLOPs. Arguments have the names that transformers uses.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from simdist.workloads.flops.stand_ins import run_attention, run_kernel
 
 
 def make_mask(mask_dtype: torch.dtype | None, *, batch_size: int, kv_length: int, **options: Any) -> Tensor:
-    """Return a mask [batch, 1, queries, keys] that takes no memory and has the attribute ``keys_per_query``.
+    """Return a mask [batch, 1, queries, keys] that takes no memory and has ``keys_per_query`` and ``is_causal``.
 
     Args:
         mask_dtype: The dtype of the mask, or None for that of the model.
@@ -25,8 +25,11 @@ def make_mask(mask_dtype: torch.dtype | None, *, batch_size: int, kv_length: int
     # Early 5.x versions pass the queries' positions instead of their number.
     queries = options["q_length"] if "q_length" in options else len(options["cache_position"])
     window = options.get("local_size") or kv_length
-    keys = 2 * window + 1 if "allow_is_bidirectional_skip" in options else window
-    return _expand_mask((batch_size, 1, queries, kv_length), mask_dtype or options.get("dtype"), keys)
+    is_causal = "allow_is_bidirectional_skip" not in options
+    keys = window if is_causal else 2 * window + 1
+    mask = _expand_mask((batch_size, 1, queries, kv_length), mask_dtype or options.get("dtype"), keys)
+    vars(mask)["is_causal"] = is_causal
+    return mask
 
 
 def _make_sparse_mask(config: Any, topk_indices: Tensor, query_states: Tensor, kv_length: int, **_: Any) -> Tensor:
@@ -45,7 +48,10 @@ def attend(
 ) -> tuple[Tensor, None]:
     """Stand in for a function of ``AttentionInterface``."""
     keys = _count_keys(module, query.shape[-2], key.shape[-2], attention_mask, options)
-    return run_attention(query, key, value, keys, (attention_mask, *options.values())), None
+    causal = options.get("is_causal")
+    if causal is None:
+        causal = getattr(attention_mask, "is_causal", getattr(module, "is_causal", True))
+    return run_attention(query, key, value, keys, (attention_mask, *options.values()), bool(causal)), None
 
 
 def _count_keys(module: Any, queries: int, keys: int, mask: Any, options: dict[str, Any]) -> int:

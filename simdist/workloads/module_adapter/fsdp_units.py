@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from simdist.pass_operators import PassOperators, add_operators, derive_backward
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.workloads.flops import (
@@ -107,6 +108,7 @@ def measure_units(
 
     differentiated = set[tuple[str, int]]().union(*(item.differentiated for item in passes))
     stretches = build_segments([item.flops for item in passes], home, {(ROOT, 0), *differentiated})
+    stretches = _attach_operators(stretches, passes)
     needed, spared = mean(lambda item: item.needed), mean(lambda item: item.spared)
     work = {name: sum(item.forward_flops for item in stretches if item.unit == name) for name in present}
     numbered = {name: number for number, name in enumerate(params, 1)}
@@ -172,6 +174,26 @@ class _PassStats(NamedTuple):
         return RecordedBackward(
             self.completions.seen, segment_indices(self.parts, self.ahead, stretches), self.backward.by_owner
         )
+
+
+def _attach_operators(segments: Sequence[ForwardSegment], passes: Sequence[_PassStats]) -> tuple[ForwardSegment, ...]:
+    """Return the segments with their operators by kind, averaged over the passes."""
+    forward = [PassOperators() for _ in segments]
+    recomputed = [PassOperators() for _ in segments]
+    for item in passes:
+        for part, index in enumerate(segment_indices(item.parts, item.ahead, segments)):
+            for totals, counter in ((forward, item.forward), (recomputed, item.backward)):
+                share = counter._sum_operators([part]).scale(1 / len(passes))
+                totals[index] = add_operators([totals[index], share]) or share
+    return tuple(map(_add_backward, segments, forward, recomputed))
+
+
+def _add_backward(segment: ForwardSegment, forward: PassOperators, recomputed: PassOperators) -> ForwardSegment:
+    """Return a segment with its operators, given those that the module's own activation checkpointing repeats."""
+    backward = derive_backward(forward, segment.forward_flops, segment.backward_flops - recomputed.attention_flops)
+    # Repeated matmuls are part of the backward FLOPs, and so of the derived operators.
+    others = PassOperators(recomputed.attention_flops, recomputed.attention_executed, 0.0, recomputed.activations)
+    return segment._replace(forward_operators=forward, backward_operators=add_operators([backward, others]))
 
 
 def _measure_pass(
