@@ -12,6 +12,7 @@ from simdist.results.compare.labels import join_words
 from simdist.runs.estimate.batch_split import can_split_batch
 from simdist.runs.estimate.bottleneck import Bottleneck
 from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.runs.estimate.one_site import list_sites
 from simdist.runs.estimate.remedies import Remedy
@@ -48,10 +49,12 @@ def summarize_plan(
         if fit is not None and fit.plan is not None:
             lines.append(f"It fits in {round_size(fit.needed)} with {format_options(fit.settings)}:")
             lines.append(f"  {describe_time(fit.plan, tokens)}; {fit.plan.memory.verdict}.")
+            lines += [f"  {line}" for line in describe_unfused_loss(fit.plan)]
         elif fit is not None:
             lines += describe_shortfall(plan, fit)
         return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
     lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
+    lines += describe_unfused_loss(plan)
     if remedy is not None:
         change = format_options(remedy.settings)
         if remedy.settings.keys() <= {"network.bandwidth", "network.upload"}:  # --set would contradict a --link
@@ -66,6 +69,15 @@ def describe_memory(plan: RunEstimate, needed: float, available: float | None) -
     """Describe the bytes that a worker needs, and those of its device."""
     device = plan.scenario.compute.find_device(available)
     return f"{round_size(needed)} per GPU" + (f" ({device}: {round_size(available)})" if available else "")
+
+
+def describe_unfused_loss(plan: RunEstimate) -> list[str]:
+    """Return a warning if a plan's room in memory rests on the assumption that the loss is fused."""
+    needed = plan.unfused_loss_bytes
+    available = plan.memory.device
+    if not needed or not available or SAFETY_MARGIN * needed <= available or needed < 1.05 * plan.memory.reserved():
+        return []
+    return [f"This assumes a fused loss. With PyTorch's cross-entropy on fp32 logits, it needs {round_size(needed)}."]
 
 
 def describe_shortfall(plan: RunEstimate, fit: MemoryFit) -> list[str]:

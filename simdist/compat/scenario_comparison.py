@@ -77,7 +77,7 @@ _RECENT: dict[str, dict[str, Any]] = {
         "warmup_from": "zero",
     },
     "evaluation": {"swa": None},
-    "compute": {"groups": []},
+    "compute": {"groups": [], "software": None},
     "mesh": {"stages": 1, "split_at": None},
     "wire": dict.fromkeys(("outer", "activations", "activation_grads")),
     "engine": {"deterministic": False, "lockstep": None},
@@ -127,6 +127,8 @@ def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
         section = upgraded.get(name) if name else upgraded
         if isinstance(section, dict):
             _fill(section, added)
+    if _ignores_software(upgraded):
+        upgraded["compute"]["software"] = None
     for (name, choice), keys in _RECENT_BY_CHOICE.items():
         if isinstance(section := upgraded.get(name), dict) and _get_choice(section) == choice:
             _fill(section, dict.fromkeys(keys.split()))
@@ -138,6 +140,15 @@ def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
     return upgraded
 
 
+def predates_software(saved: Any) -> bool:
+    """Return whether a stored scenario is from a release that timed every pass by ``compute.mfu``."""
+    return _lookup(saved, ("compute", "mfu")) is not ... and _lookup(saved, ("compute", "software")) is ...
+
+
+def _ignores_software(scenario: Mapping[str, Any]) -> bool:
+    return _lookup(scenario, ("compute", "device")) in ("cpu-core", "custom")
+
+
 def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], defaults: bool = False) -> dict[str, Any]:
     """Upgrade a stored config for comparison, replacing legacy values with equivalent ones found in ``others``.
 
@@ -146,6 +157,8 @@ def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], default
     """
     aligned = upgrade_scenario(saved)
     _adopt(aligned, saved, others, defaults=defaults)
+    if others and _ignores_software(aligned) and _ignores_software(others[0]):
+        aligned["compute"]["software"] = others[0]["compute"].get("software")
     return aligned
 
 

@@ -1,17 +1,21 @@
-"""Warnings for commands that repeat or extend runs from a simdist version that computed different losses."""
+"""Support for commands that repeat or extend runs from a simdist version that computed different losses or times."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from simdist.caller_warnings import warn_caller
+from simdist.compat.scenario_comparison import predates_software
 from simdist.compat.scenarios import infer_release
 from simdist.errors import InputError, join_first
 from simdist.files.folder_format import check_folder, find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml
 from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
 
 
 def warn_of_rerun(source: str | Path) -> None:
@@ -40,6 +44,19 @@ def warn_of_reuse(folder: Path) -> None:
             "comparable with new runs. Choose another --out to train all of them under one revision",
             NumericsWarning,
         )
+
+
+def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], None]) -> Scenario:
+    """Return ``base`` timed by its MFU if the runs in ``folder`` predate ``compute.software``, so that all compare."""
+    if base.compute.software != "fused":
+        return base
+    for run in find_run_folders(folder):
+        with suppress(InputError):  # the command reports damage if it needs this run
+            if predates_software(read_yaml(run / "scenario.yaml")):
+                if base.compute.sheet.kernels is not None:
+                    notify(f"note: {folder} is from an earlier release, so new runs are also timed by compute.mfu")
+                return override(base, {"compute.software": None})
+    return base
 
 
 def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:

@@ -79,16 +79,20 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
     Raises:
         InputError: if a profile or straggler trace is unreadable or does not match the workers.
     """
-    compute, workers = timed.compute, timed.workers
+    compute = timed.compute
     models = {
-        group: replace(_build_device_model(compute.resolve_group(group), workers), batch_share=group.batch_share)
+        group: replace(_build_device_model(compute.resolve_group(group), timed), batch_share=group.batch_share)
         for group in compute.groups
     }
     by_worker = tuple(map(models.__getitem__, compute.list_worker_groups()))
-    return replace(_build_device_model(compute, workers), by_worker=by_worker)
+    return replace(_build_device_model(compute, timed), by_worker=by_worker)
 
 
-def _build_device_model(compute: ComputeSettings, workers: int) -> ComputeModel:
+def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> ComputeModel:
+    workers = timed.workers
+    operators = compute._operator_model
+    if operators is not None and timed.mesh.tensor > 1:
+        operators = operators.split_tensors()
     profile = None if compute.profile is None else read_profile(compute.profile)
     return ComputeModel(
         flops_per_second=compute.flops_per_second,
@@ -102,6 +106,8 @@ def _build_device_model(compute: ComputeSettings, workers: int) -> ComputeModel:
         codecs=load_codec_times(compute.codec),
         contention=compute.lost_share,
         links=compute.sheet.links,
+        operators=operators,
+        pass_scale=compute.scale or 1.0,
     )
 
 

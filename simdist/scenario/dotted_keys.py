@@ -25,7 +25,7 @@ SECTION_SELECTORS: dict[str, tuple[str, frozenset[str]]] = {
     "overlap": ("policy", frozenset()),
     "engine": ("name", frozenset({"device", "threads", "chunk"})),
     # ``profile`` is not shared, because it was measured on a specific device.
-    "compute": ("device", frozenset({"mfu", "mbu", "codec", "speeds", "groups", "stragglers"})),
+    "compute": ("device", frozenset({"software", "mfu", "mbu", "codec", "speeds", "groups", "stragglers"})),
     "compute.stragglers": ("name", frozenset()),
 }
 

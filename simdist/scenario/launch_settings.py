@@ -37,7 +37,7 @@ class ScriptSettings(Settings):
         loss_pattern: a regular expression that finds losses in the script's output. Its first group is the training
             loss, unless it has named groups such as ``loss`` and ``val_loss``.
         cuda_available: what ``torch.cuda.is_available()`` tells the script, which runs on the CPU either way. With
-            false, a script that has a CPU fallback takes it.
+            false, tensors report the CPU, and a script that has a CPU fallback takes it.
         compute: where compute time comes from: ``flops`` counts them and divides by the speed of ``compute.device``;
             ``measured`` takes the CPU time of each rank's main thread, which is not reproducible.
         spawn: whether the script may start its own ranks, as with ``torch.multiprocessing.spawn``. It then runs alone

@@ -7,8 +7,8 @@ Overrides have YAML values and can be given in any order. Selector keys pick the
 
 Changing a selector resets its section to the new class's defaults before the other overrides apply. Only keys that all
 classes share keep their values, and only if those differ from the old class's defaults (network: bandwidth, latency,
-collectives, mode; engine: device, threads, chunk; compute: mfu, mbu, codec, speeds, stragglers). Optimizers share no
-keys, because a learning rate does not transfer between optimizers.
+collectives, mode; engine: device, threads, chunk; compute: software, mfu, mbu, codec, speeds, stragglers). Optimizers
+share no keys, because a learning rate does not transfer between optimizers.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from simdist.scenario.dotted_keys import SECTION_SELECTORS, canonicalize_key
 from simdist.scenario.stored_models import keep_attached_config
 from simdist.scenario.timing_config import NETWORK, Conditions
 from simdist.scenario.validation_errors import validate_settings
+from simdist.timing.compute.settings import complete_speed_settings
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -105,6 +106,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         return override(override(scenario, {key: changes[key] for key in changes if key not in indexed}), indexed)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
     changes = {canonicalize_key(key, value): to_plain_data(value, scenario.kinds) for key, value in changes.items()}
+    changes = complete_speed_settings(changes, "compute.")
     for section, (choice, _) in SECTION_SELECTORS.items():  # Saved scenarios refer to files by absolute path.
         if isinstance(name := changes.get(f"{section}.{choice}"), str):
             changes[f"{section}.{choice}"] = to_absolute_import_path(name)

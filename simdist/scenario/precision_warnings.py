@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import torch
@@ -14,6 +15,7 @@ from simdist.program.objective import MicroBatch, RngKey
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
     from simdist.schedules import Job
+    from simdist.timing.compute.settings import ComputeSettings
 
 
 def review_compute_dtype(scenario: Scenario) -> list[str]:
@@ -31,6 +33,23 @@ def review_compute_dtype(scenario: Scenario) -> list[str]:
     slow = f"the passes compute in {dtype}, slower than bfloat16 on {scenario.compute.device}"
     advice = " (set precision.param_dtype for mixed precision)" if "precision" in scenario.schedule.trains else ""
     return [f"wire.params: {wire} only sets how parameters are sent; {slow}{advice}"]
+
+
+def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
+    """Report settings for GPUs that have no effect, or less than the user may expect."""
+    compute = scenario.compute
+    if scenario.precision.matmul is not None:
+        if lacking := [own.device for own in _list_devices(compute) if "float8" not in own.sheet.peaks]:
+            yield f"precision.matmul: {lacking[0]} has no float8 matmuls, so they are timed as without it"
+        else:
+            yield "precision.matmul: fp8 only changes the time of the passes, not their values, bytes or memory"
+    if compute.software not in (None, "fused") and compute._operator_model is None:
+        cause = "compute.mfu is set" if compute.sheet.kernels else f"{compute.device} is not a GPU preset"
+        yield f"compute.software: {compute.software} does not affect the times, because {cause}"
+
+
+def _list_devices(compute: ComputeSettings) -> list[ComputeSettings]:
+    return list(map(compute.resolve_group, compute.groups)) or [compute]
 
 
 def review_loss_dtype(scenario: Scenario, job: Job) -> list[str]:

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
-from math import prod
+from math import isclose, prod
 from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError, suggest
+from simdist.network.builtin_topologies.rail_optimised import RailOptimised
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
 from simdist.scenario.clipping_warnings import review_clipping
 from simdist.scenario.combinations import read_setting
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
-from simdist.scenario.precision_warnings import review_compute_dtype, review_loss_dtype
+from simdist.scenario.precision_warnings import review_compute_dtype, review_gpu_settings, review_loss_dtype
 from simdist.scenario.sections import PrecisionSettings
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.timing.compute.profiles import ProfileFile
@@ -69,7 +71,23 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *find_missing_units(scenario.network),
         *_note_bandwidth(scenario),
         *review_compute_dtype(scenario),
+        *review_gpu_settings(scenario),
+        *_note_server_links(scenario),
     ]
+
+
+def _note_server_links(scenario: Scenario) -> Iterator[str]:
+    """Report servers that have an H100's NVLink by default, although their GPUs have other links."""
+    network = scenario.network
+    links = scenario.compute.sheet.links
+    if not isinstance(network, RailOptimised | Sites) or links is None or scenario.compute.groups:
+        return
+    rate = network.server_bandwidth
+    if rate == RailOptimised().server_bandwidth and not isclose(rate, 8 * links) and scenario.workers > 1:
+        yield (
+            f"network.server_bandwidth: servers have the NVLink of an H100 ({format_rate(rate)}); set "
+            f"{format_rate(8 * links)} for {scenario.compute.device}"
+        )
 
 
 def _note_repeats(scenario: Scenario, task: Task) -> Iterator[str]:

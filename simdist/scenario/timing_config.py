@@ -23,6 +23,8 @@ from simdist.timing.overlap import Overlap, overlaps
 
 NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
 OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="none")
+#: The network of servers with NVLink and one NIC per GPU.
+FAST_CLUSTER = {"topology": "rail-optimised", "bandwidth": "400Gbit/s", "latency": "1us", "collectives": "nccl"}
 
 
 class MeshSettings(Settings):

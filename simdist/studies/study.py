@@ -19,6 +19,7 @@ from simdist.files.folder_format import find_run_folders
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver
+from simdist.runs.reruns import keep_stored_speeds
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.branching import make_branching_launcher
 from simdist.runs.sweep.failures import format_failures
@@ -63,6 +64,7 @@ def run_study(
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
     board = board or SweepObserver()
+    study = study.model_copy(update={"base": keep_stored_speeds(study.base, out, board.print_line)})
     tuning = study.tuning or TuningSettings()
     methods = check_study(study)
     scenarios = [method.scenario for method in methods]
@@ -126,7 +128,8 @@ def run_tuning(
         InputError: if the settings are invalid. Nothing has been trained in that case.
         RunError: if a trial fails, or all trials of a method diverge.
     """
-    tuned = build_candidates(base, methods, tuning)
+    board = board or SweepObserver()
+    tuned = build_candidates(keep_stored_speeds(base, out, board.print_line), methods, tuning)
     check_existing_tuning(tuning, tuned, out)
     scenarios = [method.scenario for method in tuned]
     with open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper) as carry_out:

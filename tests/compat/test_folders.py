@@ -20,6 +20,8 @@ from tests.runs import resumed_runs
 call = resumed_runs.call
 REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4}
 FORMATS = REVISIONS | {"02774dd4": 3}
+#: Earlier releases timed the passes on a GPU by their MFU, which a comparison must show.
+CORRECTED_DEFAULTS = {"compute.software": [None, "fused"]}
 LAUNCHES = ("launch", "imported_launch", "shapes")
 FOLDERS = [
     (release, path.name)
@@ -119,7 +121,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
     result = cli(f"compare {kind} new_{kind}")
-    assert result["settings"] == {}
+    assert result["settings"] == CORRECTED_DEFAULTS
     assert result["numerics_revisions"] == [REVISIONS[release], NUMERICS_REVISION]
     assert bool(result["notices"]) == (release == "b096ffa" and kind != "plan")
 
@@ -128,7 +130,7 @@ def test_new_defaults_are_not_differences(cli, release, kind):
 @each_release
 def test_new_key_with_another_value_is_a_difference(cli, call):
     cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
-    assert cli("compare run new")["settings"] == {"accumulate": [1, 2]}
+    assert cli("compare run new")["settings"] == {"accumulate": [1, 2], **CORRECTED_DEFAULTS}
     status, _, errors = call(*COMMANDS["sweep"].split(), "--set=accumulate=2")
     assert status == 2
     assert "accumulate" in errors
@@ -157,6 +159,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
+    assert simdist.load("sweep/seed=2").scenario.compute.software is None
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]

@@ -55,6 +55,7 @@ RUNS: dict[str, dict[str, Any]] = {
         "network": {"topology": "rail-optimised", "collectives": "nccl"},
     },
     "diloco": {"mesh": HSDP, "optimizer": ORTH_DION, "schedule": {"name": "diloco", "every": 2}},
+    "operators": {"mesh": HSDP, "optimizer": {"name": "muon", "lr": 0.02}, "compute": {"software": "eager"}},
     "irregular": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}},
     "irregular-ray": {"mesh": DDP, "workload": TEACHER, "schedule": {"name": "async_server"}, "engine": ACTORS},
 }
@@ -70,6 +71,8 @@ def recorded(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
         "diagnostics": {"every": 2},
         **settings,
     }
+    if "software" not in (compute := scenario.setdefault("compute", {})):
+        scenario["compute"] = {"mfu": 0.4, **compute}
     out = run(Scenario.from_dict(scenario), folder / "run", progress=False)
     summary = json.loads((out / "summary.json").read_text())
     kept = {key for key in summary if "seconds" in key and "wall" not in key} | {"sent_bytes_total", "ledger_sha256"}

@@ -25,6 +25,7 @@ from simdist.results.io.tuning_file import TuningRecord, quick_study_name
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.numerics import infer_revision, list_corrections
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
+from simdist.timing.compute.uncertainty import find_compute_range, is_estimated, read_speed_settings
 
 #: numerics fingerprint entries to compare; the thread count follows from the engine, which the report shows
 _NUMERICS_KEYS = tuple(key for key in FINGERPRINT_TITLES if key != "threads")
@@ -184,6 +185,7 @@ def list_caveats(
     caveats = _list_script_caveats(shown, target) if _has_external_losses(shown) else []
     caveats += list_budget_caveats([run for method in shown for run in method.runs])
     caveats += list_privacy_caveats(shown)
+    caveats += _list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
     if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
@@ -205,6 +207,17 @@ def list_caveats(
             "simdist tune uses separate seeds."
         )
     return caveats
+
+
+def _list_compute_caveats(runs: Sequence[Run]) -> list[str]:
+    """Return how far the bandwidths in a comparison may be off, if its GPU times are estimates."""
+    sections = (read_speed_settings(run.conditions.get("compute", {})) for run in runs)
+    ranges = [find_compute_range(compute) for compute in sections if is_estimated(compute)]
+    if not ranges:
+        return []
+    low, high = max(ranges, key=lambda factors: factors.high / factors.low).crossover
+    factors = f"{low:.1f} to {high:.1f} times"
+    return [f"GPU time is estimated, so the fastest method may change at {factors} the bandwidths shown."]
 
 
 def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:

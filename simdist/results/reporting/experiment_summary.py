@@ -13,6 +13,7 @@ from simdist.results.config_diff import flatten_config
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import get_bandwidth
 from simdist.results.launched_scripts import format_script
+from simdist.timing.compute.uncertainty import read_speed_settings
 from simdist.units import format_time
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
@@ -143,6 +144,9 @@ def _describe_devices(comparison: Comparison) -> str:
             return ""
         if compute.get("profile"):
             return f"simulated {compute['device']} with measured times"
+        if read_speed_settings(compute)._operator_model is not None:
+            scaled = "" if compute.get("scale") is None else ", scaled to a measured step"
+            return f"simulated {compute['device']} with {compute['software']} software{scaled}"
         mfu = compute.get("mfu")
         return f"simulated {compute['device']}" + (f" at {100 * mfu:g}% MFU" if isinstance(mfu, float | int) else "")
 

@@ -27,7 +27,7 @@ from simdist.runs.estimate.dry_runs import build_meta_task as build_meta_task
 from simdist.runs.estimate.dry_runs import build_planned_job as build_planned_job
 from simdist.runs.estimate.dry_runs import is_built_in_decoder
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
-from simdist.runs.estimate.memory import PeakMemory, estimate_job_memory
+from simdist.runs.estimate.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
 from simdist.runs.estimate.step_range import estimate_step_range
 from simdist.runs.estimate.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.runs.estimate.tensor_parallel import list_tensor_parallel_notes
@@ -65,6 +65,7 @@ class RunEstimate:
             there are none.
         largest_parameters: by FSDP unit, the names of the parameters with at least 5 % of its elements.
         held: bytes that persist between steps, by category, for each worker or for one that stands for all.
+        unfused_loss_bytes: the memory that a worker reserves if its loss is not fused; None if that is assumed anyway.
 
     The ledger, the times of single steps and the figures derived from them are computed when they are first read.
     """
@@ -84,6 +85,7 @@ class RunEstimate:
     bottleneck_bytes_per_step: LazyField[float | None] = LazyField(None)
     largest_parameters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     held: Sequence[Mapping[str, float]] = ()
+    unfused_loss_bytes: LazyField[float | None] = LazyField(None)
 
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
@@ -113,7 +115,7 @@ class RunEstimate:
 
     @property
     def step_range(self) -> tuple[float, float]:
-        """The likely (low, high) seconds of a real step, if ``compute.mfu`` and the network settings are right."""
+        """The likely (low, high) seconds of a real step, if the network settings are right."""
         return estimate_step_range(self)
 
     @property
@@ -232,7 +234,7 @@ class RunEstimate:
                 }
                 for (purpose, axis), size in self.sent.items()
             ],
-            "memory": self.memory.to_dict(),
+            "memory": {**self.memory.to_dict(), "unfused_loss_reserved_bytes": self.unfused_loss_bytes},
             "ledger_sha256": self.ledger.sha256(),
         }
 
@@ -258,9 +260,12 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     replayed = simulators.replay(recorded, scenario, follows=True)
     replayed.release()
     ops = recorded.busiest_ops
-    stage, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, ops)
-    if not is_built_in_decoder(scenario):
-        len(memory.moments)  # measures every mode now, because a user's model may change after the plan
+    measure = simulators.get_footprints(task)
+    stage, memory = estimate_job_memory(scenario, measure, job, held, ops)
+    unfused = Deferred(lambda: estimate_unfused_loss_bytes(scenario, measure, job, held, ops))
+    if not is_built_in_decoder(scenario):  # measure everything now, because a user's model may change after the plan
+        len(memory.moments)
+        unfused.get()
     if job.stages:
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
@@ -285,6 +290,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         bottleneck_bytes_per_step=Deferred(lambda: _count_slow_link_bytes(scenario, replayed)),
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
         held=held,
+        unfused_loss_bytes=unfused,
     )
     return replace_lazily(estimate, _columns=replayed.columns, _recorded=recorded)
 

@@ -29,6 +29,7 @@ from simdist.schedules import Job
 from simdist.timing.shared_results import SharedResults
 from simdist.timing.step_time import StepSimulator
 from simdist.workloads.decoder import Decoder
+from simdist.workloads.fused_kernel_memory import is_loss_fused
 from simdist.workloads.workload import Footprint, Task
 
 
@@ -51,6 +52,11 @@ def is_built_in_decoder(scenario: Scenario) -> bool:
 def _measure_decoder(task: Task, dtype: torch.dtype, checkpointing: Checkpointing) -> Sequence[Footprint] | None:
     with MetaShapeMode(_OPERATOR_SHAPES):
         return task.footprints(dtype, checkpointing)
+
+
+def _cache_footprints(measure: FootprintFn) -> FootprintFn:
+    by_loss = {is_fused: cache(measure) for is_fused in (False, True)}
+    return lambda dtype, mode: by_loss[is_loss_fused()](dtype, mode)
 
 
 class SimulatorCache:
@@ -85,7 +91,7 @@ class SimulatorCache:
         with MetaShapeMode(_OPERATOR_SHAPES) if is_decoder else nullcontext():
             task = build_meta_task(scenario)
         footprints = partial(_measure_decoder, task) if is_decoder else task.footprints
-        models.append(_Model(settings, task, cache(footprints)))
+        models.append(_Model(settings, task, _cache_footprints(footprints)))
         return task
 
     def get_footprints(self, task: Task) -> FootprintFn:

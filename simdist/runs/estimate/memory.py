@@ -30,6 +30,7 @@ from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.roofline import OPTIMIZER
+from simdist.workloads.fused_kernel_memory import fusing_loss
 
 if TYPE_CHECKING:
     from simdist.parallelism import Layout
@@ -177,6 +178,16 @@ def estimate_job_memory(
     return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
 
 
+def estimate_unfused_loss_bytes(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> float | None:
+    """Return the reserved bytes with PyTorch's own cross-entropy, or None if the scenario already assumes it."""
+    if not scenario.compute._fuses_loss:
+        return None
+    eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
+    return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
+
+
 def estimate_memory(
     scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
@@ -189,7 +200,7 @@ def estimate_memory(
     """
     working = resolve_compute_dtype(scenario)
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
-    footprints = cache(partial(measure, working))
+    footprints = cache(partial(_measure_for, scenario, measure, working))
     chosen = scenario.activation_checkpointing
     ahead = scenario.overlap.gathered_ahead
     reduces_last = scenario.accumulate_sync == "last"
@@ -215,7 +226,7 @@ def estimate_stage_memory(
     working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
     widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
     chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
-    footprints = cache(partial(measure, working))
+    footprints = cache(partial(_measure_for, scenario, measure, working))
     ahead = scenario.overlap.gathered_ahead
 
     def track(stage: Job, own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
@@ -230,6 +241,14 @@ def estimate_stage_memory(
         device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
         estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints(chosen))))
     return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
+
+
+def _measure_for(
+    scenario: Scenario, measure: FootprintFn, dtype: torch.dtype, mode: Checkpointing
+) -> Sequence[Footprint] | None:
+    """Return the footprints with the loss of the scenario's ``compute.software``."""
+    with fusing_loss(scenario.compute._fuses_loss):
+        return measure(dtype, mode)
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:

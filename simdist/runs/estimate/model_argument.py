@@ -10,6 +10,7 @@ from typing import Any
 from simdist.errors import InputError, suggest
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load
+from simdist.scenario.timing_config import FAST_CLUSTER
 from simdist.workloads import hugging_face
 from simdist.workloads.module_adapter.meta_module import ModuleShapes
 from simdist.workloads.presets import presets
@@ -23,7 +24,7 @@ DEFAULT_SCENARIO: dict[str, Any] = {
     "mesh": {"replicas": 1, "shards": 8},
     "optimizer": {"name": "adamw", "lr": 1e-3},
     "wire": {"params": "bf16", "grads": "fp32", "factors": "bf16", "statistics": "fp32"},
-    "network": {"topology": "rail-optimised", "bandwidth": "400Gbit/s", "latency": "1us", "collectives": "nccl"},
+    "network": FAST_CLUSTER,
     "compute": {"device": "h100"},
     "overlap": {"policy": "fsdp"},
     "precision": {"output_dtype": "float32"},

@@ -17,6 +17,7 @@ from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
+from simdist.timing.compute.device_specs import devices
 
 #: Keys whose values are shown without a ``key=`` prefix.
 _UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
@@ -97,7 +98,11 @@ def count_plan_steps(scenario: Scenario) -> int:
 
 def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the default intra-server link settings for the selected device and topology."""
-    defaults = SERVER_DEFAULTS.get(str(overrides.get("compute.device")), {})
+    device = str(overrides.get("compute.device"))
+    defaults = SERVER_DEFAULTS.get(device, {})
+    # Plans with a given MFU keep the servers on which that MFU was calibrated, and get a note instead.
+    if device in devices.names() and "compute.mfu" not in overrides and (links := devices.get(device).links):
+        defaults = {"network.server_bandwidth": 8 * links, **defaults}
     topology = str(overrides.get("network.topology", DEFAULT_SCENARIO["network"]["topology"]))
     if topology in (DEFAULT_SCENARIO["network"]["topology"], Sites().topology):
         return defaults

@@ -19,7 +19,7 @@ from simdist.results.io.output_folder import claim_folder, detect_folder_kind, i
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.observers import RunObserver, SweepObserver
-from simdist.runs.reruns import warn_of_reuse
+from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.naming import LABEL
@@ -255,6 +255,7 @@ def run_sweep(
         InputError: if a combination is invalid, or ``out`` contains something other than this sweep.
     """
     board = board or SweepObserver()
+    sweep = sweep.model_copy(update={"base": keep_stored_speeds(sweep.base, out, board.print_line)})
     all_points = combinations.use_existing_folder_names(points or expand_sweep(sweep), out)
     with claim_folder(out, "sweep", several=True) as claim:
         renamed = match_renamed(all_points, sweep, out)

@@ -7,7 +7,7 @@ docs/costs.md for a table.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from simdist.compute_types import MatmulDtype
 from simdist.registry import Registry
@@ -33,6 +33,29 @@ class SourcedValue:
 
 
 @dataclass(frozen=True)
+class KernelRates:
+    """The speed of a GPU's matmul and attention kernels, timed on their own.
+
+    A matmul takes ``call_seconds + flops / (matmul x peak) + traffic x bytes / bandwidth``, where the bytes are those
+    of its three operands. Attention takes the same with ``attention`` in place of ``matmul``.
+
+    Attributes:
+        portable_attention: The share of the peak that attention reaches without kernels for this GPU's architecture,
+            or None if all software is assumed to have them.
+        sustained: The speed of kernels during training, which is less if the GPU reaches its power limit. It is
+            relative to an A100, and was fitted together with the constants of the software.
+    """
+
+    matmul: float
+    attention: float
+    portable_attention: float | None
+    traffic: float
+    call_seconds: float
+    sustained: float
+    source: str
+
+
+@dataclass(frozen=True)
 class DeviceSpec:
     """Performance characteristics of a compute device.
 
@@ -51,6 +74,7 @@ class DeviceSpec:
         contention: fraction of a collective's duration that overlapping forward and backward passes lose if the
             collective runs at the rate ``links``.
         links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
+        kernels: the rates by which passes are timed, or None if they run at ``compute.mfu``.
     """
 
     peaks: Mapping[MatmulDtype, float]
@@ -62,6 +86,7 @@ class DeviceSpec:
     launch: SourcedValue
     contention: SourcedValue
     links: float | None
+    kernels: KernelRates | None = None
 
     def matmul_dtype(self, format: MatmulDtype) -> MatmulDtype:
         """Return the dtype in which this device runs matmuls requested in ``format``.
@@ -111,6 +136,19 @@ def _estimate_matmul_efficiency(best: float) -> SourcedValue:
 
 
 _LIKE_H100 = SourcedValue(0.68, "guess: as on H100")
+
+# -- matmuls and attention of the passes ------------------------------------------------------------------------------
+
+_KERNEL_TIMINGS = "fitted to bfloat16 timings in ai-dynamo/aiconfigurator at 095f58a51c4c"
+_A100_KERNELS = KernelRates(0.90, 0.48, 0.48, 1.1, 4.7e-6, 1.0, _KERNEL_TIMINGS)
+#: FlashAttention-2 reaches 35 % of this GPU's peak (Shah et al., arXiv 2407.08608).
+_H100_KERNELS = KernelRates(1.0, 0.67, 0.35, 0.72, 3.1e-6, 0.80, _KERNEL_TIMINGS)
+_B200_KERNELS = KernelRates(0.89, 0.53, None, 0.93, 2.7e-6, 0.56, _KERNEL_TIMINGS)
+_KERNELS_LIKE_A100 = replace(_A100_KERNELS, source="guess: as on A100")
+#: Scaled by the ratio of the two GPUs' efficiencies on their best shapes, 0.514 / 0.803.
+_MI300X_KERNELS = replace(
+    _H100_KERNELS, matmul=0.64, attention=0.43, portable_attention=0.22, sustained=1.0, source="guess: scaled from H100"
+)
 
 # -- factorizations ---------------------------------------------------------------------------------------------------
 
@@ -171,6 +209,7 @@ for _name, _device in {
         _LAUNCH,
         _NVLINK,
         _B200_LINKS,
+        _B200_KERNELS,
     ),
     "h200": DeviceSpec(
         _HOPPER,
@@ -182,6 +221,7 @@ for _name, _device in {
         _LAUNCH,
         _NVLINK,
         _HOPPER_LINKS,
+        replace(_H100_KERNELS, source="guess: as on H100"),
     ),
     "h100": DeviceSpec(
         _HOPPER,
@@ -193,6 +233,7 @@ for _name, _device in {
         _LAUNCH,
         _NVLINK,
         _HOPPER_LINKS,
+        _H100_KERNELS,
     ),
     "a100": DeviceSpec(
         {"bfloat16": 312e12, "float16": 312e12, "tf32": 156e12, "float32": 19.5e12, "float64": 19.5e12},
@@ -204,6 +245,7 @@ for _name, _device in {
         _LAUNCH,
         _NVLINK,
         _A100_LINKS,
+        _A100_KERNELS,
     ),
     "mi300x": DeviceSpec(
         {
@@ -222,6 +264,7 @@ for _name, _device in {
         _LAUNCH,
         SourcedValue(0.79, "fraction of hideable time lost when large matmuls overlap collectives: arXiv 2412.14335"),
         7 * 48e9,  # ROCm/rccl#1210
+        _MI300X_KERNELS,
     ),
     "l40s": DeviceSpec(
         {
@@ -240,6 +283,7 @@ for _name, _device in {
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
+        _KERNELS_LIKE_A100,
     ),
     "a40": DeviceSpec(
         {"bfloat16": 149.7e12, "float16": 149.7e12, "tf32": 74.8e12, "float32": 37.4e12, "float64": 0.584e12},
@@ -251,6 +295,7 @@ for _name, _device in {
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
+        _KERNELS_LIKE_A100,
     ),
     "rtx4090": DeviceSpec(
         {
@@ -269,6 +314,7 @@ for _name, _device in {
         _LAUNCH,
         _NO_NVLINK,
         _PCIE,
+        _KERNELS_LIKE_A100,
     ),
     "v100": DeviceSpec(
         {"float16": 125e12, "float32": 15.7e12, "float64": 7.8e12},
@@ -280,6 +326,7 @@ for _name, _device in {
         _LAUNCH,
         _NVLINK,
         _V100_LINKS,
+        _KERNELS_LIKE_A100,
     ),
     "cpu-core": DeviceSpec(
         {"float32": 96e9},

@@ -10,6 +10,7 @@ from typing import TypeAlias
 from simdist.communication.descriptors import ComputeOp, StepOps, WaveOps
 from simdist.errors import InputError, suggest
 from simdist.timing.compute.codec_times import CodecTimes
+from simdist.timing.compute.operator_model import OperatorModel
 
 #: Purposes of the operations that run once per FSDP unit.
 PASSES = ("forward", "backward")
@@ -42,6 +43,8 @@ class ComputeModel:
         links: bytes per second through a worker at which contention saturates; None applies ``contention`` at any rate.
         batch_share: fraction of each recorded forward and backward pass that the worker runs.
         by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
+        operators: times the passes by kind of operator; None times them at the rate of ``training`` work.
+        pass_scale: factor on the estimated time of the passes.
     """
 
     flops_per_second: float
@@ -57,6 +60,8 @@ class ComputeModel:
     links: float | None = None
     batch_share: float = 1.0
     by_worker: tuple[ComputeModel, ...] = ()
+    operators: OperatorModel | None = None
+    pass_scale: float = 1.0
 
     def get_worker_model(self, worker: int) -> ComputeModel:
         """Return the model that times a worker's operations, before its slowdown factor."""
@@ -70,8 +75,15 @@ class ComputeModel:
         """Return the duration of one operation on a worker with relative speed 1, in seconds.
 
         This is the maximum of arithmetic, memory and kernel launch time (Williams, Waterman & Patterson 2009,
-        Roofline); a launch overlaps with the running kernel. Measured codec times take precedence.
+        Roofline); a launch overlaps with the running kernel. Measured codec times take precedence, and so does the
+        model of operators for a pass.
         """
+        if op.operators is not None and self.operators is not None:
+            return self.pass_scale * self.operators.estimate_seconds(op)
+        is_pass = op.operators is not None or op.purpose in PASSES
+        return self._apply_roofline(op) * (self.pass_scale if is_pass else 1.0)
+
+    def _apply_roofline(self, op: ComputeOp) -> float:
         measured = None if self.codecs is None else self.codecs.seconds(op)
         if measured is not None:
             return measured

@@ -1,16 +1,17 @@
 """Settings for the compute speed of simulated workers.
 
-Device presets are in :mod:`simdist.timing.compute.device_specs`. ``compute.mfu`` is the fraction of peak FLOP/s reached
-by forward and backward passes, and ``compute.mbu`` is the fraction of peak memory bandwidth reached.
+Device presets are in :mod:`simdist.timing.compute.device_specs`. On a GPU, forward and backward passes are timed
+by :mod:`simdist.timing.compute.operator_model`, unless ``compute.mfu`` gives their share of the peak FLOP/s.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
-from typing import Annotated, Any
+from collections.abc import Collection, Mapping
+from typing import Annotated, Any, ClassVar
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
+from typing_extensions import Self
 
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
@@ -28,6 +29,13 @@ from simdist.settings import (
 )
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
 from simdist.timing.compute.device_specs import CUSTOM, DeviceSpec, SourcedValue, devices
+from simdist.timing.compute.operator_model import (
+    NEWTON_SCHULZ_FACTOR,
+    SOFTWARE,
+    OperatorModel,
+    SoftwareName,
+    select_software,
+)
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.stragglers import Stragglers, stragglers
 from simdist.units import Bytes, Seconds
@@ -37,6 +45,16 @@ STRAGGLERS = ComponentKind(stragglers, Stragglers, "simdist.timing.compute.strag
 
 #: Rate of triangular solves relative to matmuls, which their blocked form is made of; a guess for GPUs.
 SOLVE_EFFICIENCY = 0.5
+DEFAULT_MFU = 0.4
+
+
+def complete_speed_settings(given: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the ``given`` settings, in which either of ``mfu`` and ``software`` resets the other if that is absent."""
+    mfu = f"{prefix}mfu"
+    software = f"{prefix}software"
+    if mfu in given:
+        return {software: None, **given}
+    return {mfu: DEFAULT_MFU, **given} if given.get(software) else dict(given)
 
 
 def _keyword_or_path(value: str) -> str:
@@ -57,7 +75,7 @@ class WorkerGroup(Settings):
     Attributes:
         workers: number of workers.
         device: a preset from ``simdist list devices``.
-        mfu: model FLOPs utilization; null uses ``compute.mfu``.
+        mfu: model FLOPs utilization; null uses ``compute.software`` or ``compute.mfu``.
         memory: memory size of one worker; null uses ``compute.memory``, or else the device's.
         batch_share: fraction of ``workload.batch`` x ``accumulate`` that each worker trains on in a step.
     """
@@ -82,9 +100,9 @@ def find_fastest_device(groups: Collection[WorkerGroup]) -> str:
 class ComputeSettings(Settings):
     """Compute speed of the simulated workers; wall-clock time is never used.
 
-    An operation takes the maximum of its arithmetic, memory and kernel launch time (a roofline model), unless measured
-    times are given. The arithmetic rate depends on the kind of work and the dtype. The defaults of ``mfu`` and ``mbu``
-    are assumptions, not measurements.
+    On GPU presets, forward and backward passes are timed by kind of operator (docs/time.md). Any other operation takes
+    the maximum of its arithmetic, memory and kernel launch time (a roofline model), unless measured times are given.
+    The arithmetic rate depends on the kind of work and the dtype. The default of ``mbu`` is an assumption.
 
     By default, a ``custom`` device behaves like a CPU core: all arithmetic runs at ``peak_flops`` x ``mfu``, and kernel
     launches are free. To model a GPU, also set ``peaks``, ``products``, ``factorisation``, ``launch`` and
@@ -92,7 +110,12 @@ class ComputeSettings(Settings):
 
     Attributes:
         device: a preset from ``simdist list devices``, or ``custom``.
-        mfu: model FLOPs utilization: the fraction of peak FLOP/s that forward and backward passes reach.
+        software: the training code on a GPU preset: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels) or
+            ``megatron``. The last two also fuse the loss. Null uses ``mfu``.
+        scale: factor on the time of forward and backward passes; ``--measured`` sets it from a step that you timed.
+        mfu: model FLOPs utilization: the fraction of peak FLOP/s that forward and backward passes reach. Setting it
+            replaces ``software``. Otherwise it applies only to ``cpu-core``, custom devices and tasks that declare just
+            their FLOPs.
         peak_flops: peak FLOP/s of one worker; required with ``device: custom`` and not allowed otherwise.
         peaks: peak FLOP/s of a custom device by dtype, such as ``{float32: 67e12}``; other dtypes use ``peak_flops``.
         mbu: memory bandwidth utilization: the fraction of peak memory bandwidth that is reached.
@@ -119,7 +142,9 @@ class ComputeSettings(Settings):
     """
 
     device: str = "h100"
-    mfu: PositiveFraction = 0.4
+    software: SoftwareName | None = "fused"
+    scale: PositiveFloat | None = None
+    mfu: PositiveFraction = DEFAULT_MFU
     peak_flops: PositiveFloat | None = None
     peaks: dict[MatmulDtype, PositiveFloat] = Field(default_factory=dict)
     mbu: PositiveFraction = 0.8
@@ -138,6 +163,18 @@ class ComputeSettings(Settings):
         Coerced[SerializeAsAny[Stragglers] | None],
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale"})
+
+    @model_validator(mode="before")
+    @classmethod
+    def _prefer_given_mfu(cls, data: Any) -> Any:
+        # Releases without ``software`` stored ``mfu`` in every run, so this also keeps their times.
+        return complete_speed_settings(data) if isinstance(data, Mapping) else data
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy, in which a new ``mfu`` replaces ``software`` as it does in the constructor."""
+        return super().model_copy(update=complete_speed_settings(update or {}), deep=deep)
 
     @field_validator("device")
     @classmethod
@@ -229,8 +266,27 @@ class ComputeSettings(Settings):
         )
 
     @property
+    def _operator_model(self) -> OperatorModel | None:
+        """The model of the passes, or None if they run at ``mfu``."""
+        bandwidth = self.memory_bytes_per_second
+        # A saved scenario lists both keys, and the user may have edited only ``mfu``.
+        if self.software is None or self.mfu != DEFAULT_MFU or self.sheet.kernels is None or bandwidth is None:
+            return None
+        return OperatorModel(self.sheet, select_software(self.software, self.sheet.kernels), bandwidth, self.tf32)
+
+    @property
+    def _typical_rate(self) -> float:
+        """FLOP/s of the passes of a large model."""
+        model = self._operator_model
+        return self.flops_per_second if model is None else model.estimate_typical_rate()
+
+    @property
+    def _fuses_loss(self) -> bool:
+        return self.software is not None and SOFTWARE[self.software].fuses_loss and self.sheet.kernels is not None
+
+    @property
     def flops_per_second(self) -> float:
-        """FLOP/s of forward and backward passes at relative speed 1, in the device's fastest dtype."""
+        """FLOP/s of passes that run at ``mfu``, at relative speed 1 and in the device's fastest dtype."""
         return self.rates["training", ""]
 
     @property
@@ -246,10 +302,13 @@ class ComputeSettings(Settings):
         # Peak rates count a fused multiply-add as two operations, but elementwise work rarely fuses.
         elementwise = float32_peak * self.mfu if self.device == CUSTOM else float32_peak / 2
         solves = products * (1.0 if self.device == CUSTOM else SOLVE_EFFICIENCY)
+        is_fitted = self.products is None and self._operator_model is not None
         for dtype in MATMUL_DTYPES:
             peak = sheet.peak("tf32" if self.tf32 and dtype == "float32" else dtype)
             rates["training", dtype] = peak * self.mfu
             rates["products", dtype] = peak * products
+            if is_fitted and dtype in ("bfloat16", "float16") and dtype in sheet.peaks:
+                rates["products", dtype] *= NEWTON_SCHULZ_FACTOR
             # Libraries run solves and factorizations in at least float32.
             rates["solves", dtype] = (sheet.peak(dtype) if dtype == "float64" else float32_peak) * solves
             precision_factor = min(1.0, sheet.peak("float64") / float32_peak) if dtype == "float64" else 1.0

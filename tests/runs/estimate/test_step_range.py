@@ -1,4 +1,4 @@
-"""The range of a planned step follows its split into compute and communication."""
+"""With a given MFU, the range of a planned step follows its split into compute and communication."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from simdist.scenario import Scenario
 def plan_teacher(**settings: object) -> RunEstimate:
     workload = {"name": "teacher", "rows": 64, "columns": 64, "matrices": 3}
     optimizer = {"name": "adamw", "lr": 0.01}
-    return plan(Scenario.from_dict({"steps": 2, "workload": workload, "optimizer": optimizer, **settings}))
+    given = {"steps": 2, "workload": workload, "optimizer": optimizer, "compute": {"mfu": 0.4}}
+    return plan(Scenario.from_dict({**given, **settings}))
 
 
 def test_a_single_worker_has_only_the_compute_margins() -> None:

@@ -51,7 +51,7 @@ def build(cluster, settings=(), link="100Gbit/s,0.1ms", sites=None):
     ],
 )
 def test_the_batch_is_split_by_speed_in_whole_examples(cluster, settings, mesh, examples):
-    scenario = build(cluster, settings)
+    scenario = build(cluster, {"compute.mfu": 0.4, **settings})
     assert (scenario.mesh.replicas, scenario.mesh.shards) == mesh
     most = scenario.accumulate * scenario.workload.batch
     assert [most * group.batch_share for group in scenario.compute.groups] == pytest.approx(examples)

@@ -129,7 +129,7 @@ def test_narrower_formats_and_plainer_work_are_never_slower(name: str) -> None:
 
 def test_seconds_on_an_h100_by_hand() -> None:
     """A rate for each kind of work and format; memory at 0.8 of 3.35 TB/s; 4 us a kernel."""
-    compute = ComputeModel(1.0, (1.0,), 0.8 * 3.35e12, rates=ComputeSettings().rates, launch_seconds=4e-6)
+    compute = ComputeModel(1.0, (1.0,), 0.8 * 3.35e12, rates=ComputeSettings(mfu=0.4).rates, launch_seconds=4e-6)
     by_hand = {
         ComputeOp(989e12, work="training", format="bfloat16"): 1 / 0.4,
         ComputeOp(989e12, work="training"): 1 / 0.4,

@@ -1,0 +1,130 @@
+"""The time of a forward or backward pass on a GPU, by kind of operator.
+
+A pass takes as long as its kernels, or as long as the host needs to launch them if that is more. The rates of matmul
+and attention kernels belong to the device (:class:`~simdist.timing.compute.device_specs.KernelRates`). Training is
+slower than kernels on their own, by factors that belong to the software and were fitted to published runs;
+docs/fidelity.md has the errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple, TypeAlias, cast
+
+from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import MatmulDtype
+from simdist.pass_operators import PassOperators
+from simdist.timing.compute.device_specs import DeviceSpec, KernelRates
+
+SoftwareName: TypeAlias = Literal["eager", "fused", "megatron"]
+
+
+class Software(NamedTuple):
+    """The constants of a kind of training code, from ``python -m analysis.fidelity.gpu_runs --fit``.
+
+    Attributes:
+        matmul: Time of its matmuls, relative to the device's kernels.
+        attention: The same for fused attention.
+        activation_accesses: How often elementwise operators read or write each result of a matmul, in forward.
+        weight_accesses: How often each weight is read or written outside of matmuls in a pass, by casts, copies and the
+            accumulation of gradients.
+        host_seconds: Time that the host takes per matmul, including all other operators that come with it.
+        tuned_attention: Whether it has attention kernels for each GPU architecture. This is not fitted.
+        fuses_loss: Whether its loss keeps no float32 copies of the logits. This is not fitted.
+        split_host_seconds: Replaces ``host_seconds`` under tensor parallelism, where the host also launches collectives
+            within every block; None if it is the same.
+    """
+
+    matmul: float
+    attention: float
+    activation_accesses: float
+    weight_accesses: float
+    host_seconds: float
+    tuned_attention: bool = False
+    fuses_loss: bool = False
+    split_host_seconds: float | None = None
+
+
+SOFTWARE: Mapping[SoftwareName, Software] = {
+    "eager": Software(1.08, 1.0, 6.0, 2.0, 168e-6),
+    # The only runs that are bound by their host are eager and tensor-parallel. This default has their host time, less
+    # the factor of 1.15 by which it is faster on their other runs.
+    "fused": Software(1.06, 1.54, 3.9, 2.0, 80e-6, fuses_loss=True, split_host_seconds=146e-6),
+    "megatron": Software(0.93, 0.80, 6.2, 0.78, 80e-6, tuned_attention=True, fuses_loss=True),
+}
+#: Time of the arithmetic of float8 matmuls, relative to that at the same share of the peak as in 16 bits.
+FLOAT8_FACTOR = 0.96
+#: Rate of an optimizer's 16-bit matmuls relative to ``DeviceSpec.matmul_efficiency``, which is that of batched and
+#: compiled Newton-Schulz steps. Fitted to the timings in microsoft/dion at de21d36b9cb9, ``qr/benchmark.ipynb``.
+NEWTON_SCHULZ_FACTOR = 0.6
+
+#: A block of Llama 3 8B on two sequences of 4,096 tokens.
+_TYPICAL_PASS = ComputeOp(4.1e12, operators=PassOperators(5.5e11, 2.8e11, 9.7e8, 3.9e8, 2.2e8, 8))
+_ITEM_BYTES: Mapping[str, int] = {"tf32": 4, "float32": 4, "float64": 8}
+
+
+def select_software(name: SoftwareName, rates: KernelRates) -> Software:
+    """Return the constants of a kind of software on a GPU."""
+    if rates.portable_attention is not None:
+        return SOFTWARE[name]
+    return SOFTWARE[name]._replace(attention=SOFTWARE["megatron"].attention, tuned_attention=True)
+
+
+@dataclass(frozen=True)
+class OperatorModel:
+    """Model of the passes of one kind of software on one GPU.
+
+    Attributes:
+        memory_bytes_per_second: The bandwidth that elementwise operators reach.
+        tf32: Whether float32 matmuls run in TF32.
+    """
+
+    device: DeviceSpec
+    software: Software
+    memory_bytes_per_second: float
+    tf32: bool = False
+    float8_factor: float = FLOAT8_FACTOR
+
+    def estimate_seconds(self, op: ComputeOp) -> float:
+        """Return the duration of a pass that has ``operators``."""
+        assert op.operators is not None
+        software = self.software
+        matmul, attention = self._estimate_kernel_seconds(op)
+        accesses = software.activation_accesses * op.operators.activations
+        accesses += software.weight_accesses * op.operators.weights
+        elementwise = accesses * _ITEM_BYTES.get(op.format, 2) / self.memory_bytes_per_second
+        kernels = software.matmul * matmul + software.attention * attention + elementwise
+        return max(kernels, software.host_seconds * op.operators.calls)
+
+    def split_tensors(self) -> OperatorModel:
+        """Return the model of the same software under tensor parallelism."""
+        host_seconds = self.software.split_host_seconds or self.software.host_seconds
+        return replace(self, software=self.software._replace(host_seconds=host_seconds))
+
+    def estimate_typical_rate(self) -> float:
+        """Return the FLOP/s in the forward pass of a typical block, by which unequal GPUs share a batch."""
+        return _TYPICAL_PASS.flops / self.estimate_seconds(_TYPICAL_PASS)
+
+    def _estimate_kernel_seconds(self, op: ComputeOp) -> tuple[float, float]:
+        """Return the seconds of a pass's matmuls and of its attention, at the device's rates."""
+        operators = op.operators
+        rates = self.device.kernels
+        assert operators is not None
+        assert rates is not None
+        assert self.device.memory_bytes_per_second is not None
+        dtype = cast("MatmulDtype", op.format)
+        arithmetic = max(op.flops - operators.attention_flops, 0.0) / (rates.matmul * self._get_peak(dtype))
+        if self.device.matmul_dtype(dtype) == "float8":
+            arithmetic *= self.float8_factor
+        # This term makes narrow matmuls, and attention over short sequences, less efficient.
+        traffic = rates.traffic * operators.operands * _ITEM_BYTES.get(op.format, 2)
+        matmul = arithmetic + traffic / self.device.memory_bytes_per_second + rates.call_seconds * operators.calls
+        attention_peak = self._get_peak("" if dtype == "float8" else dtype)
+        attention_share = rates.attention if self.software.tuned_attention else rates.portable_attention
+        assert attention_share is not None
+        attention = operators.attention_executed / (attention_share * attention_peak)
+        return matmul / rates.sustained, attention / rates.sustained
+
+    def _get_peak(self, format: MatmulDtype) -> float:
+        return self.device.peak("tf32" if self.tf32 and format == "float32" else format)

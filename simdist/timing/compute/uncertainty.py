@@ -1,0 +1,70 @@
+"""How far the real time of the passes may be from their estimate, depending on what the user has specified.
+
+The ranges aim to contain four real steps in five. They were set from the percentiles that
+``python -m analysis.fidelity.gpu_runs --fit ranges`` prints, and that command tests them on other model sizes. They
+leave out the long tail of runs that are several times slower than planned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from simdist.timing.compute.device_specs import devices
+from simdist.timing.compute.settings import ComputeSettings
+
+
+class ComputeRange(NamedTuple):
+    """The least and the greatest likely ratio of real to estimated compute time."""
+
+    low: float
+    high: float
+
+    @property
+    def crossover(self) -> tuple[float, float]:
+        """The same ratios for a bandwidth at which two methods are equally fast.
+
+        Slower passes move it down in proportion, and slower transfers move it up.
+        """
+        return 1 / self.high, (1 + COMMUNICATION_MARGIN) / self.low
+
+
+#: ``fused`` is the default, so its range also covers users whose software is of another kind.
+BY_SOFTWARE: Mapping[str, ComputeRange] = {
+    "fused": ComputeRange(0.7, 1.3),
+    "eager": ComputeRange(0.85, 1.4),
+    "megatron": ComputeRange(0.88, 1.12),
+}
+#: A step at another batch, context or layout than the measured one.
+MEASURED = ComputeRange(0.85, 1.25)
+#: A given MFU is taken to come from a measured step of the same model.
+GIVEN_MFU = ComputeRange(0.91, 1.07)
+#: Real transfers are likely to take up to this share longer than simulated ones.
+COMMUNICATION_MARGIN = 0.28
+
+
+def find_compute_range(compute: ComputeSettings) -> ComputeRange:
+    """Return the range of the passes' time under the given settings; the widest one if workers differ."""
+    if compute.groups:
+        ranges = [find_compute_range(compute.resolve_group(group)) for group in compute.groups]
+        return ComputeRange(min(one.low for one in ranges), max(one.high for one in ranges))
+    if compute.profile is not None or compute._operator_model is None:
+        return GIVEN_MFU
+    unmeasured = BY_SOFTWARE[str(compute.software)]
+    if compute.scale is None:
+        return unmeasured
+    return ComputeRange(max(unmeasured.low, MEASURED.low), min(unmeasured.high, MEASURED.high))
+
+
+def is_estimated(compute: ComputeSettings) -> bool:
+    """Return whether the time of the passes rests on no figure from the user."""
+    devices_used = map(compute.resolve_group, compute.groups) if compute.groups else [compute]
+    return compute.profile is None and compute.scale is None and any(one._operator_model for one in devices_used)
+
+
+def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:
+    """Return the settings of a stored ``compute`` section that decide how passes are timed. No code is loaded."""
+    if stored.get("device") not in devices.names():
+        return ComputeSettings(software=None)
+    keys = ("device", "software", "scale", "mfu", "profile")
+    return ComputeSettings.model_construct(**{"software": None, **{key: stored[key] for key in keys if key in stored}})
