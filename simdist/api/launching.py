@@ -10,6 +10,7 @@ from simdist.api.results import Run
 from simdist.machine.terminal import print_notice
 from simdist.results.io.run_reader import read_run
 from simdist.runs.launch.driver import launch_script
+from simdist.runs.measured_step import parse_measured_step
 from simdist.scenario.launch_settings import configure_launch
 
 
@@ -26,6 +27,8 @@ def launch(
     shapes_only: bool = False,
     max_steps: int | None = None,
     losses: str | Path | Mapping[str, Any] | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
 ) -> Run:
     """Run an unmodified ``torch.distributed`` script, as torchrun would, counting its bytes and simulating its time.
 
@@ -42,6 +45,7 @@ def launch(
         shapes_only: whether to run on tensors without data, for the bytes, time and memory of a script of any size.
         max_steps: the number of steps after which to end the script.
         losses: with ``shapes_only``, a measured loss curve, as for :func:`simdist.plan`.
+        measured, measured_on: the script's speed on as many real GPUs, as for :func:`simdist.plan`.
 
     Raises:
         InputError: if a setting is invalid or the script does not exist. Nothing has run in that case.
@@ -58,5 +62,7 @@ def launch(
     resolved = configure_launch(
         section, workers, {**({} if losses is None else {"losses": losses}), **(settings or {})}
     )
-    folder = launch_script(resolved, None if out is None else Path(out), ray_address=ray_address, log=print_notice)
+    step = parse_measured_step(measured, measured_on)
+    path = None if out is None else Path(out)
+    folder = launch_script(resolved, path, ray_address=ray_address, log=print_notice, measured=step)
     return Run(read_run(folder), None, asked=True)

@@ -13,11 +13,13 @@ from simdist.runs.estimate import ranking
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.core import plan as planned
 from simdist.runs.estimate.lazy_fields import replace_lazily
+from simdist.runs.estimate.measured_speed import calibrate_plan
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
 from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
+from simdist.runs.measured_step import MeasuredStep, parse_measured_step
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 
@@ -34,6 +36,8 @@ def plan(
     gpus_per_site: int | None = None,
     link: str | None = None,
     cluster: Cluster | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
 ) -> RunEstimate: ...
 
 
@@ -46,6 +50,8 @@ def plan(
     gpus_per_site: int | None = None,
     link: str | None = None,
     cluster: Cluster | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
     losses: str | Path | Mapping[str, Any],
     out: str | Path | None = None,
 ) -> Run: ...
@@ -60,6 +66,8 @@ def plan(
     gpus_per_site: int | None = None,
     link: str | None = None,
     cluster: Cluster | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
     out: str | Path,
 ) -> Run | Study: ...
 
@@ -73,6 +81,8 @@ def plan(
     gpus_per_site: int | None = None,
     link: str | None = None,
     cluster: Cluster | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
     losses: str | Path | Mapping[str, Any] | None = None,
     out: str | Path | None = None,
 ) -> RunEstimate | Run | Study:
@@ -91,6 +101,9 @@ def plan(
         gpus_per_site: number of GPUs at each site, 8 by default.
         link: rate and one-way latency between sites, such as ``"1Gbit/s,30ms"``.
         cluster: sites with their own GPUs and links: a cluster file, or a list such as ``["8xh100", "4xa100"]``.
+        measured: your speed on one site, to which the passes are scaled: the seconds per step, or a throughput such as
+            ``"52000tokens/s"``.
+        measured_on: overrides that say how the measured setup differs from one site of this plan.
         losses: a measured loss curve (docs/loss_curves.md): its file, or the ``losses`` settings, such as
             ``{"file": "wandb.csv", "run": "muon"}``. In a sweep, each method names its own.
         out: with losses, a new folder for the run. Defaults to ``runs/NAME``.
@@ -104,7 +117,7 @@ def plan(
     """
     fixed = {**(settings or {}), **({} if losses is None else {"losses": losses})}
     layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
-    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
+    points = _build_points(model, fixed, layout, parse_measured_step(measured, measured_on))
     given = set(fixed) if is_bare_model(model) else {"wire"}
     if any(scenario.losses for scenario in points.values()):
         from simdist.api.loading import load
@@ -130,6 +143,8 @@ def rank_methods(
     gpus_per_site: int | None = None,
     link: str | None = None,
     cluster: Cluster | None = None,
+    measured: str | float | None = None,
+    measured_on: Mapping[str, Any] | None = None,
     utilization: float = ranking.DEFAULT_UTILIZATION,
 ) -> ranking.Ranking:
     """Plan every applicable method and rank them by time per token, like ``simdist plan --compare``.
@@ -143,10 +158,21 @@ def rank_methods(
         InputError: as for :func:`plan`, which also describes the other arguments.
     """
     fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
-    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
+    points = _build_points(model, fixed, layout, parse_measured_step(measured, measured_on))
     ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization)
     _print_unused(list_baseline_notes(ranked.baseline, [method.plan for method in ranked.methods]))
     return ranked
+
+
+def _build_points(
+    model: str | Scenario | Sweep, fixed: Mapping[str, Any], layout: SiteLayout, measured: MeasuredStep | None
+) -> dict[str, Scenario]:
+    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
+    if measured is None:
+        return points
+    calibration = calibrate_plan(next(iter(points.values())), measured)
+    print_notice(calibration.describe())
+    return _build_points(model, {**fixed, "compute.scale": calibration.scale}, layout, None)
 
 
 def _print_unused(notes: Iterable[str]) -> None:

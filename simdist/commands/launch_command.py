@@ -11,11 +11,13 @@ from simdist.errors import InputError, format_command
 from simdist.machine.terminal import print_notice
 from simdist.results.imported_losses import describe_ending
 from simdist.runs.launch.driver import launch_script
+from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
+from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
 from simdist.units import SECONDS_PER_DAY, format_days, format_rate, format_size, format_time
 
 #: Number of kinds of communication that the summary lists.
@@ -61,23 +63,32 @@ def run_launch(
     as_json: bool,
     shown: Callable[[Path], str] = str,
     over: Mapping[str, list[Any]] | None = None,
+    measured: MeasuredStep | None = None,
 ) -> dict[str, Any]:
     """Launch the script, print the answer, and return the ``--json`` result.
 
     Args:
         over: timing settings by dotted key. The launch has their first values, and is retimed for all combinations.
+        measured: the speed of a real step, to which the passes are scaled.
     """
     if over:
         check_timing_keys(over)
         settings = override(settings, expand_grid(settings, over)[0].changes)
     # With --json, standard output must hold nothing else.
-    folder = launch_script(settings, out, ray_address=ray_address, stdout=2 if as_json else None, log=print_notice)
+    stdout = 2 if as_json else None
+    folder = launch_script(settings, out, ray_address=ray_address, stdout=stdout, log=print_notice, measured=measured)
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
     retimed = retime_run(folder, over).rows if over else []
     if not quiet:
         for changes, result in retimed or [({}, summary)]:
             title = ", ".join(f"{key}={value}" for key, value in changes.items() if key != "network.bandwidth")
             print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes)))
+        if measured is None and is_estimated(settings.compute) and settings.launch.compute != "measured":
+            low, high = find_compute_range(settings.compute)
+            print(
+                f"GPU time is estimated, and may be {low:g} to {high:g} times as long. To scale it to a step that you "
+                "timed on these GPUs, add --measured 1.2s."
+            )
         retime = format_command("retime", shown(folder), "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
         print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")

@@ -61,6 +61,14 @@ OUT_OR_URL = Annotated[
 PARALLEL = Annotated[int | None, typer.Option("--parallel", min=1, metavar="N", help="Run at most N runs at a time.")]
 SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key; repeatable.")]
 NETWORK = Annotated[Path | None, typer.Option("--network", metavar="FILE", help="Settings from `simdist calibrate`.")]
+MEASURED = Annotated[
+    str | None,
+    typer.Option("--measured", metavar="SPEED", help="Your speed on one site, as 1.2s per step or 52000tokens/s."),
+]
+MEASURED_ON = Annotated[
+    list[str] | None,
+    typer.Option("--measured-on", metavar="KEY=VALUE", help="How that setup differs; repeatable."),
+]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Values to sweep over; repeatable.")
 ]

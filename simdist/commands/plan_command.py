@@ -7,7 +7,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from simdist.commands.plan_header import describe_training, format_plan_header, list_setup_lines
+from simdist.commands.plan_header import (
+    describe_training,
+    format_plan_header,
+    list_measurement_advice,
+    list_setup_lines,
+)
 from simdist.commands.plan_reduce_dtype import planner
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
@@ -19,6 +24,7 @@ from simdist.commands.plan_summary import (
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
+from simdist.machine.terminal import print_notice
 from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
@@ -26,6 +32,7 @@ from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
 from simdist.runs.estimate.lazy_fields import replace_lazily
+from simdist.runs.estimate.measured_speed import calibrate_plan
 from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
@@ -33,6 +40,7 @@ from simdist.runs.estimate.notes import list_plan_notes
 from simdist.runs.estimate.remedies import find_remedy
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.sites import SiteLayout
+from simdist.runs.measured_step import MeasuredStep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
@@ -51,6 +59,17 @@ def resolve_plan_scenarios(
     resolved, fixed, varied = _resolve_model(model, bool(over)), parse_set(changes), parse_over(over)
     points = build_plan_scenarios(resolved, fixed, varied, layout)
     return layout.split_batches(points, {*fixed, *varied}) if layout else points
+
+
+def calibrate_command(model: str, changes: Sequence[str], layout: SiteLayout, measured: MeasuredStep) -> str:
+    """Print how a measured step is read, and return the ``KEY=VALUE`` that scales the passes to it.
+
+    If the model has several methods, the measurement is taken to be of the first.
+    """
+    first, *_ = resolve_plan_scenarios(model, changes, (), layout).values()
+    calibration = calibrate_plan(first, measured)
+    print_notice(calibration.describe())
+    return f"compute.scale={calibration.scale}"
 
 
 def plan_command(
@@ -134,6 +153,8 @@ def plan_command(
             console.print(table)
     else:
         print("Add --verbose for the full table, or --compare to rank other methods.")
+    for line in list_measurement_advice(points.values()):
+        print(line)
     for line in explain_bandwidth_plateaus(
         [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
     ):

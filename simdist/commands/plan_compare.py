@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Column, Table
 
-from simdist.commands.plan_header import list_setup_lines
+from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     LIMIT_LABELS,
@@ -18,6 +18,7 @@ from simdist.commands.plan_summary import (
     describe_memory,
     describe_shortfall,
     describe_time,
+    describe_unfused_loss,
     describe_unhelpful_sites,
     format_options,
     name_sites,
@@ -27,11 +28,13 @@ from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.network.bottleneck_links import list_main_rates
+from simdist.results.compare.labels import join_labels
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
 from simdist.runs.estimate.candidates import BASELINE, LABELS
 from simdist.runs.estimate.core import RunEstimate
+from simdist.runs.estimate.crossover import Crossover, find_crossover
 from simdist.runs.estimate.memory_fit import rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.notes import list_baseline_notes
@@ -47,7 +50,7 @@ from simdist.runs.estimate.remedies import MIN_SPEEDUP
 from simdist.runs.estimate.retiming import find_slow_link
 from simdist.runs.estimate.site_selection import has_unequal_sites
 from simdist.scenario import Scenario, Sweep
-from simdist.units import format_count, format_size, format_time
+from simdist.units import format_count, format_rate, format_size, format_time
 
 
 def compare_command(
@@ -84,7 +87,8 @@ def compare_command(
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
         target = DEFAULT_UTILIZATION if utilization is None else utilization
         ranking = rank_methods(scenario, target, _report_progress, traces_curves=True)
-        result = ranking.to_dict(tokens)
+        crossover = find_crossover(ranking)
+        result = {**ranking.to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         figure = _save_ranking(ranking, result, folder)
         if study is not None:
             _write_study(ranking, study)
@@ -96,7 +100,12 @@ def compare_command(
         print(line)
     if _has_break_even(ranking):
         print("break-even: a method beats one site if it needs fewer than this many times the tokens.")
-    for line in (*_list_published_losses(ranking), *_list_notes(ranking)):
+    for line in (
+        *_describe_crossover(crossover),
+        *_list_published_losses(ranking),
+        *_list_notes(ranking),
+        *list_measurement_advice([scenario]),
+    ):
         print(line)
     if verbose:
         for table in build_plan_tables([(one.candidate.label, one.plan) for one in ranking.methods], console.width):
@@ -181,10 +190,11 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         lines = [f"Fastest: {name}, with {factor:.3g}x the throughput of one site alone.", f"  {time}."]
     if options := format_options(distributed.settings):
         lines.append(f"  {options}")
-    if (memory := distributed.plan.memory).device and memory.verdict != "fits":
+    unfused = describe_unfused_loss(distributed.plan)
+    if (memory := distributed.plan.memory).device and (unfused or memory.verdict != "fits"):
         needed = describe_memory(distributed.plan, memory.reserved(), memory.device)
         lines.append(f"  Memory: {needed}; {memory.verdict}.")
-    lines += [f"  {line}" for line in describe_batch_split(distributed.plan)]
+    lines += [f"  {line}" for line in (*unfused, *describe_batch_split(distributed.plan))]
     lines += describe_unhelpful_sites(ranking.scenario, ranking.unhelpful_sites, names)
     if alone is not None:
         lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens, names))
@@ -195,6 +205,8 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         without = f"{name} without {name_sites(ranking.scenario, weak.sites, names)}"
         lead = f"Fastest: {without}, with {factor * weak.speedup:.3g}x the throughput of one site alone."
         lines[:1] = lead, f"Of all sites or one, as in the table:{lines[0].removeprefix('Fastest:')}"
+    elif len(ranking.tied) > 1:
+        lines[0:1] = _describe_tie(ranking, lines[0])
     if not baseline.memory.fits():
         return lines
     if distributed.plan is not baseline:
@@ -203,6 +215,20 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         lines.append("AdamW across sites:")
     lines += [f"  {line}" for line in describe_bottleneck(baseline)]
     return lines
+
+
+def _describe_tie(ranking: Ranking, lead: str) -> list[str]:
+    """Return the lines that replace the ``lead`` about a single winner."""
+    names = ["one site alone" if method is ranking.one_site else method.candidate.label for method in ranking.tied]
+    tie = f"Fastest: a tie of {join_labels(names)}. Their order is within the error of the estimate."
+    return [tie, f"First by the estimate:{lead.removeprefix('Fastest:')}"]
+
+
+def _describe_crossover(crossover: Crossover | None) -> list[str]:
+    if crossover is None:
+        return []
+    rate, low, high = (format_rate(float(f"{rate:.2g}")) for rate in (crossover.bandwidth, *crossover.range))
+    return [f"{crossover.method} has the throughput of one site alone at {rate} ({low} to {high})."]
 
 
 def _describe_one_site(alone: RankedMethod, ranking: Ranking, tokens: float | None, names: Sequence[str]) -> str:

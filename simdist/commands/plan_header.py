@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from simdist.commands.plan_reduce_dtype import describe_reduce_dtype
 from simdist.network.builtin_topologies.sites import Sites
@@ -11,6 +11,8 @@ from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings
 from simdist.settings import Settings
+from simdist.timing.compute.settings import ComputeSettings
+from simdist.timing.compute.uncertainty import is_estimated
 from simdist.units import format_count, format_rate, format_time
 
 
@@ -48,10 +50,24 @@ def describe_training(scenario: Scenario) -> str:
 
 
 def describe_devices(scenario: Scenario, separator: str) -> str:
-    """Name each distinct device, followed by ``separator`` and its MFU."""
+    """Name each distinct device, followed by its software or by ``separator`` and its MFU."""
     compute = scenario.compute
     distinct = list(map(compute.resolve_group, compute.groups)) or [compute]
-    return " and ".join(dict.fromkeys(f"{own.device}{separator} mfu {own.mfu:g}" for own in distinct))
+    return " and ".join(dict.fromkeys(_describe_device(own, separator) for own in distinct))
+
+
+def _describe_device(compute: ComputeSettings, separator: str) -> str:
+    speed = f"{separator} mfu {compute.mfu:g}"
+    if compute._operator_model is not None:
+        speed = f" with {compute.software} software"
+    return compute.device + speed + ("" if compute.scale is None else f" x {compute.scale:g}")
+
+
+def list_measurement_advice(scenarios: Iterable[Scenario]) -> list[str]:
+    """Return the line on how to narrow the range, unless the user has given the speed of the GPUs."""
+    if not any(is_estimated(scenario.compute) for scenario in scenarios):
+        return []
+    return ["GPU time is estimated. For a narrower range, add your speed on one site, as in --measured 52000tokens/s."]
 
 
 def _describe_batch(plan: RunEstimate) -> str:

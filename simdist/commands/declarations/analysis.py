@@ -10,6 +10,8 @@ import typer
 
 from simdist.commands.options import (
     JSON,
+    MEASURED,
+    MEASURED_ON,
     NETWORK,
     OUT,
     OVER,
@@ -71,6 +73,8 @@ def plan(
         typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link (one-way latency); also up=RATE."),
     ] = None,
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
+    measured: MEASURED = None,
+    measured_on: MEASURED_ON = None,
     compare: Annotated[bool, typer.Option("--compare", help="Rank the applicable methods.")] = False,
     utilization: Annotated[
         float | None, typer.Option("--utilization", metavar="X", help="Target of --compare (default 0.8).")
@@ -106,10 +110,11 @@ def plan(
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
     with freeze_imports():
-        from simdist.commands.plan_command import plan_command, resolve_plan_scenarios
+        from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
         from simdist.runs.estimate.site_specs import parse_cluster
         from simdist.runs.estimate.sites import SiteLayout
+        from simdist.runs.measured_step import parse_measured_step
         from simdist.scenario.loading import parse_over, parse_set
         from simdist.units import parse_count
 
@@ -117,6 +122,7 @@ def plan(
         budget = None if tokens is None else parse_count(tokens)
     except ValueError as error:
         raise InputError(f"--tokens: {error}") from None
+    step = parse_measured_step(measured, parse_set(measured_on or []))
     if site and cluster:
         raise InputError(f"--site: got {site[0]!r} with --cluster {cluster}; expected all sites in one of them")
     changes = prepend_network(network, changes, over)
@@ -133,6 +139,8 @@ def plan(
     changes += [f"losses.{key}={json.dumps(x, ensure_ascii=False)}" for key, x in curve.items() if x is not None]
     with block_bundled_imports(model, [parse_set(changes), parse_over(over or [])], trust):
         changes = collect_overrides(changes, engine)
+        if step is not None:
+            changes = [*changes, calibrate_command(model, changes, layout, step)]
         if not compare and study is None and utilization is None:
             return plan_command(model, changes, over or [], out, layout, budget, verbose, returns_data=as_json)
         from simdist.commands.plan_compare import compare_command

@@ -9,6 +9,8 @@ import typer
 from simdist.commands.options import (
     ENGINE,
     JSON,
+    MEASURED,
+    MEASURED_ON,
     NETWORK,
     OUT,
     OVER,
@@ -64,6 +66,8 @@ def launch(
         str | None,
         typer.Option("--loss-pattern", metavar="REGEX", help="Its first group finds losses in the output."),
     ] = None,
+    measured: MEASURED = None,
+    measured_on: MEASURED_ON = None,
     out: OUT = None,
     changes: SET = None,
     over: OVER = None,
@@ -75,6 +79,7 @@ def launch(
 ) -> dict[str, Any]:
     """Run a torch.distributed script under a simulated network."""
     from simdist.commands.launch_command import count_workers, parse_wire, run_launch
+    from simdist.runs.measured_step import parse_measured_step
     from simdist.scenario.launch_settings import configure_launch
     from simdist.scenario.overrides import parse_over, parse_set
 
@@ -94,4 +99,6 @@ def launch(
     overrides = parse_set(collect_overrides(prepend_network(network, changes), engine))
     overrides |= {f"losses.{key}": value for key, value in curve.items() if value is not None}
     settings = configure_launch(section, workers, overrides)
-    return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json, over=parse_over(over or []))
+    step = parse_measured_step(measured, parse_set(measured_on or []))
+    varied = parse_over(over or [])
+    return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json, over=varied, measured=step)

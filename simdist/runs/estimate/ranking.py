@@ -24,6 +24,7 @@ from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
+from simdist.runs.estimate.step_range import could_tie
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.scenario import Scenario
 from simdist.timing.shared_results import SharedResults
@@ -146,10 +147,17 @@ class Ranking:
         """The row of AdamW on one site alone; None if the cluster has only one site, or the row is left out."""
         return next((method for method in self.methods if method.candidate.label == ONE_SITE), None)
 
+    @property
+    def tied(self) -> tuple[RankedMethod, ...]:
+        """The first method, and the others that fit and may be as fast within the ranges of their step times."""
+        leader, *others = self.methods
+        return leader, *(one for one in others if one.plan.memory.fits() and could_tie(leader.plan, one.plan))
+
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
         """Return the ranking as plain data, with the days that ``tokens`` take."""
         return {
             "methods": [method.to_dict(tokens) for method in self.methods],
+            "tied": [method.candidate.label for method in self.tied],
             "tokens": tokens,
             "target_utilization": self.utilization,
             "left_out": dict(self.left_out),

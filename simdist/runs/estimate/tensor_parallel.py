@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from simdist.errors import InputError
 from simdist.machine.limits import PLANNED_TENSOR_PASS_LIMIT
+from simdist.runs.estimate.step_range import spans_servers
 from simdist.scenario import Scenario, torch_dtype
 from simdist.workloads.decoder import Decoder
 from simdist.workloads.equivalent_decoder import LLAMA_LIKE_TYPES, find_attention_window, find_equivalent_decoder
@@ -57,6 +58,11 @@ def check_tensor_passes(scenario: Scenario, task: Task) -> None:
 def list_tensor_parallel_notes(scenario: Scenario) -> Iterator[str]:
     """Yield the caveats of a plan with tensor parallelism."""
     size = scenario.mesh.tensor
+    if spans_servers(scenario):
+        yield (
+            f"mesh.tensor: {size} workers span several servers; published steps of that kind were often several times "
+            "slower than planned"
+        )
     if isinstance(scenario.workload, Transformers):
         yield "mesh.tensor: the model is planned as the workload 'decoder' of the same sizes, with its parameter names"
     for axis in ("replicas", "shards"):

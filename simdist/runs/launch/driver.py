@@ -20,8 +20,10 @@ from simdist.runs.folder import create_run_folder
 from simdist.runs.launch.files import guard_files
 from simdist.runs.launch.folder import LaunchFolder
 from simdist.runs.launch.imported_losses import extend_launch, read_losses
+from simdist.runs.launch.measured_speed import MeasuredLaunch
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.launch.shapes import review_shapes, summarize_memory
+from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
@@ -36,6 +38,7 @@ def launch_script(
     ray_address: str | None = None,
     stdout: int | None = None,
     log: Callable[[str], None] = lambda note: None,
+    measured: MeasuredStep | None = None,
 ) -> Path:
     """Run a script on emulated ranks and return its run folder.
 
@@ -44,12 +47,14 @@ def launch_script(
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
         stdout: the file descriptor for the script's standard output, or None for this process's.
         log: called with remarks on the recording.
+        measured: the speed of a real step, to which the passes are scaled once the script has ended.
 
     Raises:
         InputError: if the script does not exist or the settings do not fit together. Nothing has run in that case.
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     check_torch_version()
+    speed = MeasuredLaunch(settings, measured)
     spec, losses = build_spec(settings), read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
@@ -69,6 +74,7 @@ def launch_script(
                 for message in messages:
                     if isinstance(message, StepRecord):
                         results.add(message)
+                        speed.add(message)
                     elif isinstance(message, Outcome):
                         outcome = message
                     elif not isinstance(message, Spawned):
@@ -80,6 +86,8 @@ def launch_script(
             if outcome.error is None:
                 results.record.finish(complete=True)
                 status = "done"
+                results = speed.rescale(results)
+                settings = results.settings
         except KeyboardInterrupt:
             status = "interrupted"
         except (InputError, RunError) as error:
@@ -87,6 +95,7 @@ def launch_script(
         if status != "done":
             results.record.finish(complete=False)
         notes = [
+            *speed.notes,
             *outcome.notes,
             *review_shapes(outcome.shapes),
             *file_notes,
