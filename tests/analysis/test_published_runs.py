@@ -49,9 +49,7 @@ def test_the_margins_in_the_package_are_those_of_the_fit() -> None:
 
 
 def test_the_tabulated_coverage_is_that_of_the_saved_steps() -> None:
-    steps = read_steps()
-    *rows, _ = tabulate_coverage(steps, steps)  # the last row needs plans with the default MFU
-    for row in rows:
+    for row in tabulate_coverage(read_steps()):
         assert f"| {' | '.join(row)} |" in (HERE / "tables.md").read_text("utf-8")
 
 

@@ -6,12 +6,14 @@ import argparse
 import csv
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import simdist
-from analysis.fidelity.published_runs.pricing import GIB, TRIES
+from analysis.fidelity.published_runs.pricing import GIB
 from analysis.fidelity.published_runs.rows import Run, tables
+from simdist.runs.measured_step import calibrate
 from simdist.runs.retime.inputs import read_timing_config
 from simdist.runs.retime.replay import load_recorded_run
 from simdist.scenario.overrides import override
@@ -59,10 +61,11 @@ def launch_row(run: Run, folder: Path) -> Path:
     return out
 
 
-def retime_step(out: Path, mfu: float) -> float:
-    """Return the seconds of a launched step at another MFU."""
+def retime_step(out: Path, software: str, scale: float | None = None) -> float:
+    """Return the seconds of a launched step with other compute settings."""
     saved = read_timing_config(out)
-    result = load_recorded_run(out, saved).replay(override(saved, {"compute.mfu": mfu}), traced=False)
+    changed = override(saved, {"compute.software": software, "compute.scale": scale})
+    result = load_recorded_run(out, saved).replay(changed, traced=False)
     return float(result.headline["step_seconds"])
 
 
@@ -72,18 +75,19 @@ def compare_rows(folder: Path) -> Iterator[dict[str, Any]]:
         for number, run in enumerate(run for run in table.runs if run.run in ROWS.get(table.title, ())):
             summary = simdist.load(out := launch_row(run, folder)).summary
             seconds = run.settings["workload.batch"] * run.settings["workload.context"] / run.published["tokens"]
+            software = "fused" if "compiled" in table.title else "eager"
             if not number:
-                mfu = read_timing_config(out).compute.mfu
-                for _ in range(TRIES):
-                    mfu *= retime_step(out, mfu) / seconds
+                scale = calibrate(partial(retime_step, out, software), seconds, run.run).scale
             reserved = summary["peak_memory"]["reserved_bytes"] / GIB
             yield {
                 "run": f"{table.title}: {run.run}",
                 "published_seconds": round(seconds, 3),
                 "launched_seconds": round(summary["step_seconds"], 3),
                 "error": round(summary["step_seconds"] / seconds - 1, 3),
-                "calibrated_mfu": round(mfu, 3),
-                "calibrated_error": round(retime_step(out, mfu) / seconds - 1, 3) if number else None,
+                "software": software,
+                "named_error": round(retime_step(out, software) / seconds - 1, 3),
+                "scale": scale,
+                "scaled_error": round(retime_step(out, software, scale) / seconds - 1, 3) if number else None,
                 "published_gib": run.reserved,
                 "launched_gib": round(reserved, 1),
                 "memory_error": run.reserved and round(reserved / run.reserved - 1, 3),

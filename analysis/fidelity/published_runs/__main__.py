@@ -58,6 +58,18 @@ def together(found: Found) -> Iterator[Sequence[str]]:
     yield "pairs within a table in the published order", str(len(pairs[0])), "", *shares
 
 
+def tabulate_operator_model(judges: Sequence[Priced]) -> Iterator[Sequence[str]]:
+    """Yield the errors without an MFU: with the default settings, and with each table's first run as measured."""
+    yield "median error, worst", "runs", "defaults", "in the range", "first run measured", "in the range"
+    sources = dict.fromkeys(one.step.source for one in judges)
+    subsets = {source: [one for one in judges if one.step.source == source] for source in sources}
+    for name, chosen in {"all": judges, **subsets}.items():
+        cells = []
+        for outcomes in ([one.default for one in chosen], [one.scaled for one in chosen]):
+            cells += [summary([one.error for one in outcomes]), f"{mean(one.in_range for one in outcomes):.0%}"]
+        yield name, str(len(chosen)), *cells
+
+
 def summary(errors: Sequence[float]) -> str:
     """Return the median absolute error and the signed worst error."""
     return f"{median(map(abs, errors)):.1%}, {max(errors, key=abs):+.0%}"
@@ -65,12 +77,13 @@ def summary(errors: Sequence[float]) -> str:
 
 def memory(found: Found) -> Iterator[Sequence[str]]:
     """Yield published and planned memory of one GPU."""
-    yield "run", "published", "simdist", "error"
+    yield "run", "published", "fused loss (default)", "unfused loss"
     for table, priced in found:
         for one in priced:
             if one.memory is not None:
-                there, ours = one.memory
-                yield f"{table.title}: {one.run}", f"{there:.1f} GiB", f"{ours:.1f} GiB", f"{ours / there - 1:+.0%}"
+                published, *planned = one.memory
+                cells = (f"{gib:.1f} GiB, {gib / published - 1:+.0%}" for gib in planned)
+                yield f"{table.title}: {one.run}", f"{published:.1f} GiB", *cells
 
 
 def shown(seconds: float) -> str:
@@ -90,8 +103,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(format_table(together(found)), end="\n\n")
         if not options.only:
             judges = [one for _, priced in found for one in priced if not one.fitted]
-            published, uncalibrated = [one.step for one in judges], [one.uncalibrated for one in judges]
-            print(format_table(tabulate_coverage(published, uncalibrated)), end="\n\n")
+            published = [one.step for one in judges]
+            print(format_table(tabulate_operator_model(judges)), end="\n\n")
+            print(format_table(tabulate_coverage(published)), end="\n\n")
             print(format_table(tabulate_margins(published)), end="\n\n")
             write_steps(published)
             save_figure(errors(judges), HERE / "errors")

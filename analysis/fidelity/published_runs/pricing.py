@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.ranges import Step
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.runs.estimate.core import RunEstimate, plan
-from simdist.runs.estimate.memory import PeakMemory
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
+from simdist.runs.measured_step import calibrate
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.loading import override
 from simdist.timing.lockstep_clock import LockstepClock, StepTimes
@@ -26,6 +26,13 @@ GUESSES = ("simdist", "nothing hidden", "free network")
 CHANGES: Mapping[str, Mapping[str, Any]] = {GUESSES[0]: {}, GUESSES[1]: {"overlap.policy": "none"}}
 
 
+class Outcome(NamedTuple):
+    """The relative error of a planned step time, and whether its range contains the published one."""
+
+    error: float
+    in_range: bool
+
+
 class Priced(NamedTuple):
     """The published and predicted step time of one run.
 
@@ -34,11 +41,12 @@ class Priced(NamedTuple):
         guessed: predicted seconds for each of ``GUESSES``.
         work: tokens per GPU.
         step: the published time with the parts of the planned step.
-        uncalibrated: the same, planned with the default MFU.
+        default: the outcome with the default compute settings.
+        scaled: the outcome if the table's first run is given as the measured step.
         overlap: the run's overlap policy.
         fitted: whether this run calibrates the MFU and is therefore excluded from the errors.
         alike: whether it has the same micro-batch FLOPs and optimizer as the calibration run.
-        memory: published and planned memory in GiB.
+        memory: GiB as published, and as planned with a fused loss and with an unfused one.
     """
 
     run: str
@@ -46,11 +54,12 @@ class Priced(NamedTuple):
     guessed: Mapping[str, float]
     work: float
     step: Step
-    uncalibrated: Step
+    default: Outcome
+    scaled: Outcome
     overlap: str
     fitted: bool
     alike: bool
-    memory: tuple[float, float] | None
+    memory: tuple[float, float, float] | None
 
     def error(self, guess: str) -> float:
         """Return the signed relative error, which is positive if the predicted time is too long."""
@@ -60,15 +69,18 @@ class Priced(NamedTuple):
 def price(table: Table) -> list[Priced]:
     """Predict the runs of a table, calibrating ``compute.mfu`` on the first run separately for each predictor."""
     found, mfu, rate, first = list[Priced](), dict[str, float](), 0.0, None
+    cache = SimulatorCache()
+    scale = 1.0
     for run in table.runs:
         if run.not_priced is not None:
             continue
-        planned = plan(run.scenario())
+        planned = plan(run.scenario(), cache)
         work = planned.samples * planned.scenario.accumulate
         seconds, flops = published_seconds(table, run, work), passes(planned)
         if first is None:
             first, rate = planned, flops / seconds
             mfu = {guess: fit(planned, seconds, changes) for guess, changes in CHANGES.items()}
+            scale = fit_scale(planned, seconds)
         times = {guess: timed(planned, {**changes, "compute.mfu": mfu[guess]}) for guess, changes in CHANGES.items()}
         label = table.repository, f"{table.title}: {run.run}", seconds
         found.append(
@@ -78,14 +90,26 @@ def price(table: Table) -> list[Priced]:
                 {**{guess: one.simulated_seconds for guess, one in times.items()}, GUESSES[2]: flops / rate},
                 work,
                 Step(*label, *split(times[GUESSES[0]])),
-                Step(*label, *split(timed(planned, {}))),
+                judge(planned, seconds),
+                judge(plan(override(planned.scenario, {"compute.scale": scale}), cache), seconds),
                 planned.scenario.overlap.policy,
                 planned is first,
                 micro_batch(planned) == micro_batch(first),
-                memory(run, planned.memory),
+                memory(run, planned, cache),
             )
         )
     return found
+
+
+def judge(planned: RunEstimate, seconds: float) -> Outcome:
+    """Compare a plan with the published seconds of its step."""
+    low, high = planned.step_range
+    return Outcome(planned.step_seconds / seconds - 1, low <= seconds <= high)
+
+
+def fit_scale(planned: RunEstimate, seconds: float) -> float:
+    """Return the ``compute.scale`` at which a planned step takes the given time."""
+    return calibrate(lambda scale: timed(planned, {"compute.scale": scale}).simulated_seconds, seconds, "").scale
 
 
 def split(times: StepTimes) -> tuple[float, float, float, float]:
@@ -130,11 +154,14 @@ def published_seconds(table: Table, run: Run, work: float) -> float:
     return value / 1e3 if unit == "milliseconds" else value
 
 
-def memory(run: Run, planned: PeakMemory) -> tuple[float, float] | None:
-    """Return the published and planned GiB per GPU, or None if memory was not published."""
-    if run.memory is not None:
-        return run.memory, planned.in_use() / GIB
-    return None if run.reserved is None else (run.reserved, planned.reserved() / GIB)
+def memory(run: Run, planned: RunEstimate, cache: SimulatorCache) -> tuple[float, float, float] | None:
+    """Return the GiB per GPU as published, and as planned by default and for eager code; None if not published."""
+    published = run.memory or run.reserved
+    if published is None:
+        return None
+    eager = plan(override(planned.scenario, {"compute.software": "eager"}), cache)
+    fused, unfused = (one.memory.in_use() if run.memory else one.memory.reserved() for one in (planned, eager))
+    return published, fused / GIB, unfused / GIB
 
 
 def order(priced: Sequence[Priced], guess: str) -> Iterator[bool]:

@@ -108,12 +108,8 @@ def fit_margins(steps: Sequence[Step]) -> tuple[Margin, Margin]:
     return Margin(*low), Margin(*high)
 
 
-def tabulate_coverage(published: Sequence[Step], uncalibrated: Sequence[Step]) -> Iterator[Sequence[str]]:
-    """Yield how many measured steps are in their range, with the package's margins and with their source held out.
-
-    Args:
-        uncalibrated: the runs of ``published``, planned with the default ``compute.mfu``.
-    """
+def tabulate_coverage(published: Sequence[Step]) -> Iterator[Sequence[str]]:
+    """Yield how many measured steps are in their range, with the package's margins and with their source held out."""
     gloo, diloco = list(read_gloo_steps()), list(read_diloco_steps())
     steps = [*published, *gloo, *diloco]
     held_out = {name: fit_margins([s for s in steps if s.source != name]) for name in {s.source for s in steps}}
@@ -123,7 +119,6 @@ def tabulate_coverage(published: Sequence[Step], uncalibrated: Sequence[Step]) -
         f"communication over {HEAVY:.0%}": [step for step in published if step.is_heavy],
         "DiLoCo and local SGD, H > 1": diloco,
         "gloo on throttled links": gloo,
-        "published runs, default `compute.mfu`": uncalibrated,
     }
     yield "range", "runs", "covered", "covered, source held out", "median high / low"
     for name, chosen in subsets.items():

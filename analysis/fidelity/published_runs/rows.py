@@ -34,9 +34,9 @@ class Run(NamedTuple):
     reserved: float | None
     not_priced: str | None
 
-    def scenario(self, mfu: float | None = None) -> Scenario:
-        """Return the scenario to plan, with the given MFU."""
-        reached = {} if mfu is None else {"compute.mfu": mfu}
+    def scenario(self, scale: float | None = None) -> Scenario:
+        """Return the scenario to plan, with the given ``compute.scale``."""
+        reached = {} if scale is None else {"compute.scale": scale}
         (found,) = build_plan_scenarios(self.model, {**self.settings, **reached}, {}).values()
         return found
 

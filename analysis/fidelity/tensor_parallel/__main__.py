@@ -22,9 +22,9 @@ def tabulate(runs: pd.DataFrame) -> Iterator[Sequence[str]]:
         ("With stages", held_out[held_out.stages > 1]),
         ("All", held_out),
     ]
-    yield "Runs", "Count", "simdist", "Network ignored"
+    yield "Runs", "Count", "Defaults", "First run measured", "Network ignored"
     for title, group in groups:
-        errors = (group[column] / group.seconds - 1 for column in ("planned_seconds", "baseline_seconds"))
+        errors = (group[f"{name}_seconds"] / group.seconds - 1 for name in ("default", "planned", "baseline"))
         yield str(title), str(len(group)), *(f"{one.abs().median():.1%}, {max(one, key=abs):+.0%}" for one in errors)
 
 

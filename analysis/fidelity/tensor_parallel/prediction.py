@@ -1,4 +1,4 @@
-"""Predict published runs with tensor parallelism, after calibrating ``compute.mfu`` on the first run of each table."""
+"""Predict published runs with tensor parallelism, with the first run of each table as the measured step."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from analysis.fidelity.published_runs.pricing import GIB, published_seconds
 from analysis.fidelity.published_runs.rows import Run, Table, table_of
 from simdist.files.yaml_io import parse_yaml
 from simdist.runs.estimate.core import plan
+from simdist.runs.measured_step import calibrate
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
 HERE = Path(__file__).parent
-#: Iterations of the MFU fit. Few are needed, because step time is almost inversely proportional to MFU.
-FIT_ITERATIONS = 3
 
 
 class PlannedStep(NamedTuple):
@@ -30,7 +29,8 @@ class Prediction(NamedTuple):
     """One published run and its plan.
 
     Attributes:
-        calibrates: Whether the MFU was fitted to this run, which is then left out of the errors.
+        calibrates: Whether ``compute.scale`` was fitted to this run, which is then left out of the errors.
+        default_seconds: The step time with the default compute settings.
         baseline_seconds: The step time if every run had the calibration run's ratio of step time to compute time.
     """
 
@@ -39,8 +39,9 @@ class Prediction(NamedTuple):
     tensor: int
     stages: int
     calibrates: bool
-    mfu: float
+    scale: float
     seconds: float
+    default_seconds: float
     planned_seconds: float
     baseline_seconds: float
     reserved_gib: float | None
@@ -71,25 +72,19 @@ def convert_to_seconds(table: Table, run: Run) -> float:
     return published_seconds(table, run, tokens / scenario.mesh.tensor)
 
 
-def fit_mfu(run: Run, seconds: float) -> float:
-    """Return the MFU at which a run's planned step takes the given time."""
-    # Secant method on 1 / MFU, of which the step time is a piecewise linear function.
-    points = [(inverse, plan_step(run.scenario(1 / inverse)).seconds) for inverse in (2.5, 1.5)]
-    for _ in range(FIT_ITERATIONS):
-        (x0, y0), (x1, y1) = points[-2:]
-        if abs(y1 / seconds - 1) < 1e-3:
-            break
-        inverse = x1 + (seconds - y1) * (x1 - x0) / (y1 - y0)
-        points.append((inverse, plan_step(run.scenario(1 / inverse)).seconds))
-    return 1 / points[-1][0]
+def fit_scale(run: Run, seconds: float) -> float:
+    """Return the ``compute.scale`` at which a run's planned step takes the given time."""
+    return calibrate(lambda scale: plan_step(run.scenario(scale)).seconds, seconds, run.run).scale
 
 
 def predict(table: Table) -> Iterator[Prediction]:
     """Yield the prediction for each run of a table that can be planned."""
     runs = [run for run in table.runs if run.not_priced is None]
-    mfu, ratio = fit_mfu(runs[0], convert_to_seconds(table, runs[0])), None
+    scale = fit_scale(runs[0], convert_to_seconds(table, runs[0]))
+    ratio = None
     for run in runs:
-        scenario, seconds = run.scenario(mfu), convert_to_seconds(table, run)
+        scenario = run.scenario(scale)
+        seconds = convert_to_seconds(table, run)
         step = plan_step(scenario)
         ratio = ratio or seconds / step.compute_seconds
         yield Prediction(
@@ -98,8 +93,9 @@ def predict(table: Table) -> Iterator[Prediction]:
             tensor=scenario.mesh.tensor,
             stages=scenario.mesh.stages,
             calibrates=run is runs[0],
-            mfu=mfu,
+            scale=scale,
             seconds=seconds,
+            default_seconds=plan_step(run.scenario()).seconds,
             planned_seconds=step.seconds,
             baseline_seconds=ratio * step.compute_seconds,
             reserved_gib=run.reserved,
