@@ -53,7 +53,8 @@ class LinearRun(NamedTuple):
         """Return the step time with other constants."""
         model = self.model
         assert model.device.kernels is not None
-        software = model.software._replace(**{field: constants[self.run.software, field] for field in FIELDS})
+        fitted: dict[str, Any] = {field: constants[self.run.software, field] for field in FIELDS}
+        software = model.software._replace(**fitted)
         kernels = replace(model.device.kernels, sustained=constants.get((self.run.device, "sustained"), 1.0))
         model = replace(model, software=software, float8_factor=constants["all", "float8_factor"])
         model = replace(model, device=replace(model.device, kernels=kernels))
