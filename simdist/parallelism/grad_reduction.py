@@ -18,13 +18,13 @@ from torch import Tensor
 
 from simdist.aggregation import Aggregation, ReductionContext
 from simdist.aggregation.attacks import Attack
-from simdist.parallelism.equal_blocks import share_requests
+from simdist.parallelism.equal_blocks import share_between_blocks, share_requests
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.unit_layout import Piece
 from simdist.program import Worker, together
 from simdist.program.purity_checks import check_purity, isolate_inputs
 from simdist.program.replica_drift import measure_drift
-from simdist.program.worker import UsageHint
+from simdist.program.worker import Gradients, UsageHint
 
 #: Compression state, such as error-feedback residuals, keyed by ``"axis/parameter"``.
 CompressionStates = dict[str, Any]
@@ -60,6 +60,7 @@ class Reduction:
         lr: Maps a parameter name and a step to the scheduled learning rate of that parameter's optimizer.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
         deferred: Whether :meth:`over_replicas` leaves the replicas' gradients apart, for a later :meth:`average`.
+        accumulated: This replica's gradient shards from earlier micro-batches, which :meth:`over_shards` adds.
     """
 
     layout: Layout
@@ -67,6 +68,7 @@ class Reduction:
     lr: Callable[[str, int], float] = lambda name, step: 0.0
     attack: Attack | None = None
     deferred: bool = False
+    accumulated: Values = field(default_factory=dict)
 
     def compressed(self, axis: str, piece: Piece) -> bool:
         """Return whether the gradient of ``piece`` is compressed on ``axis``."""
@@ -108,6 +110,20 @@ class Reduction:
             return "own"
         return self.layout.reduction_of(buffer, worker)
 
+    def pack(self, gradients: Gradients, worker: Worker, dtype: torch.dtype | None) -> dict[Any, Any]:
+        """Pack the gradients into flat buffers of ``dtype``, as deferred values for :meth:`over_shards`."""
+        buffers = {}
+        for unit in self.layout.units:
+            on_wire = worker.labelled("grad_reduce", unit.name, "grads")
+            for buffer in unit.buffers:
+                use = self.use_of(buffer, on_wire)
+                key = buffer[0].name
+                pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=dtype)
+                if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
+                    pack = partial(self.layout.pack_into, buffer, out=total, add=True)
+                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)
+        return buffers
+
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int
     ) -> PendingReduction:
@@ -124,7 +140,7 @@ class Reduction:
             attacked = await self.attack.on(packed, worker, buffer[0].name, step)
             packed = torch.where(real > 0, attacked, 0)
         compresses = any(self.compressed(axis, piece) for piece in buffer for axis in ("shards", "replicas"))
-        if not (compresses or self.deferred):
+        if not (compresses or self.deferred or self.accumulated):
             return partial(self._plain, buffer, await self.layout.scatter_flat(buffer, packed, worker), worker)
         new: CompressionStates = {}
         by_shards = [p for p in buffer if self.compressed("shards", p)]
@@ -138,6 +154,8 @@ class Reduction:
                 values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, flat, worker), worker)
         else:
             values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, packed, worker), worker)
+        if self.accumulated:
+            values = {name: self.accumulated[name].to(x.dtype) + x for name, x in values.items()}
         # A deferred reduction passes on the values without averaging any of them.
         return partial(self._compressed, () if self.deferred else buffer, values, memories, new, worker, step)
 

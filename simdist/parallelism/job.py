@@ -16,7 +16,7 @@ from simdist.optimizers.learning_rate import LearningRate
 from simdist.optimizers.swa import SWASettings
 from simdist.parallelism.batch_costs import BatchCosts
 from simdist.parallelism.grad_reduction import Compressions, Reduction
-from simdist.parallelism.layout import GradientSync, Layout
+from simdist.parallelism.layout import GradientSync, Layout, Sharding
 from simdist.parallelism.local_step import GradientRule, GradientTransform
 from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.stage_task import StageTask
@@ -70,6 +70,8 @@ class Job:
         shard_rules: The inner and outer optimizers, all of which must support a parameter's sharded dimension. Empty if
             the training method needs dimension 0.
         transforms: What changes each gradient before it is clipped, such as privacy and SAM.
+        sharding: What the shards divide (``mesh.sharding``).
+        defers_replica_sync: Whether ``sync_every`` applies only to shards, and replicas average once per step.
     """
 
     task: Task
@@ -106,6 +108,8 @@ class Job:
     shard_dims: Mapping[str, int] = field(default_factory=dict)
     shard_rules: tuple[Rule, ...] = ()
     transforms: tuple[GradientTransform, ...] = ()
+    sharding: Sharding = "full"
+    defers_replica_sync: bool = False
 
     @property
     def gradient_rule(self) -> GradientRule | None:
@@ -180,6 +184,7 @@ class Job:
             gradient_sync="once" if self.compressions.whole or self.clips_before_averaging else self.gradient_sync,
             batched=self.batched,
             shard_dims=self.shard_dims,
+            sharding=self.sharding,
         )
 
     def decay_of(self, name: str) -> float | None:

@@ -6,6 +6,9 @@ parameter. DDP is the case of one shard, and HSDP adds an all-reduce of the redu
 all-reduce excludes parameters whose optimizer synchronizes the replicas itself. Frozen parameters are sharded and
 gathered like the others but have no gradients. The shards of a parameter that is split along another dimension store
 that dimension first.
+
+ZeRO-1 and ZeRO-2 (Rajbhandari et al., arXiv 1910.02054) update the same shards, but every worker keeps the gathered
+parameters. They are therefore gathered once after each update, and frozen ones are never sent.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import MeshShape, Worker, together
 from simdist.program.forward_segment import ForwardSegment
-from simdist.program.transfer_labels import Wire
+from simdist.program.transfer_labels import DIAGNOSTIC, Wire
 from simdist.program.worker import UsageHint
 
 if TYPE_CHECKING:
@@ -37,6 +40,8 @@ Values = dict[str, Tensor]
 _LARGE_PARAMETER = 2**20
 #: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
+#: What the shards divide (``mesh.sharding``): ZeRO stage 1, 2 or 3.
+Sharding: TypeAlias = Literal["optimizer", "gradients", "full"]
 
 
 class Layout:
@@ -54,8 +59,10 @@ class Layout:
             end.
         batched: Whether optimizers process matrices in batches (:func:`simdist.optimizers.param_groups.stacks`).
         shard_dims: The sharded dimension of the parameters for which it is not 0.
+        sharding: Whether only the ``optimizer`` state is sharded, the ``gradients`` too, or everything.
 
     Attributes:
+        keeps_params: Whether the workers of a sharded replica keep its full parameters between passes.
         assignments: The stacks of updated parameters, each with its optimizer.
         still: Names of the parameters that are never updated, because they are frozen or unused.
         passes: The forward and backward segments of one micro-batch.
@@ -76,6 +83,7 @@ class Layout:
         gradient_sync: GradientSync | None = None,
         batched: bool = False,
         shard_dims: Mapping[str, int] | None = None,
+        sharding: Sharding = "full",
     ) -> None:
         for param in (param for unit in units for param in unit.params):
             if not param.shape:
@@ -84,6 +92,8 @@ class Layout:
                     "dimension, such as shape (1,)"
                 )
         self.mesh = mesh
+        self.sharding = sharding
+        self.keeps_params = sharding != "full" and mesh.shards > 1
         self.vectors_apart = vectors_apart
         self._dims = shard_dims or {}
         params = [param for unit in units for param in unit.params]
@@ -100,7 +110,8 @@ class Layout:
         default_sync: GradientSync = "once" if any(self._own_sync.values()) else "by_unit"
         self.syncs_once = (gradient_sync or default_sync) == "once"
         self.units = tuple(self._unit(unit, reshard_after_forward) for unit in units)
-        self.passes = build_pass_order(self.units, stretches or sequential_segments(units), mesh.shards)
+        param_shards = 1 if self.keeps_params else mesh.shards
+        self.passes = build_pass_order(self.units, stretches or sequential_segments(units), param_shards)
         #: Trainable parameters that can go unused. If there are any, DDP all-reduces a usage map in every step.
         self.missed = tuple(param.name for param in params if param.trained and not (param.reached and param.always))
         #: The gradients in each buffer, if a unit's gradients can be all-reduced individually.
@@ -120,7 +131,9 @@ class Layout:
         if unsharded:
             buffers = [tuple(p for p in buffer if p.synced == kind) for buffer in buffers for kind in (True, False)]
         # By default FSDP2 reshards every unit after forward except the root, which backward needs immediately.
-        regather = (not unit.root if reshard is None else reshard) and self.mesh.shards > 1
+        regather = (not unit.root if reshard is None else reshard) and self.mesh.shards > 1 and not self.keeps_params
+        if self.keeps_params:
+            groups = [*buffers, tuple(p for p in pieces if not (p.trained and p.reached))]
         return UnitLayout(
             unit.name,
             pieces,
@@ -177,6 +190,8 @@ class Layout:
         await together(*(self._gather_flat(group, local, worker) for group in unit.groups))
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
+        if self.keeps_params and not (group[0].trained and group[0].reached):
+            worker = worker.labelled(DIAGNOSTIC, group[0].name, "params")  # a real worker still has these values
         whole = await self._gather_flat(group, local, worker)
         return worker.ops.apply_shared(partial(share_between_blocks(worker, self._unpack), group), whole)
 
@@ -264,6 +279,13 @@ class Layout:
         flat = share_between_blocks(worker, _join_shards)(pieces, values)
         mean = await worker.mesh.replicas.mean(flat, wire=pieces[0].wire)
         return share_between_blocks(worker, self._cut)(pieces, mean)
+
+    async def reduce_usage_map(self, worker: Worker) -> None:
+        """All-reduce the map of used parameters, as DDP does if a step can leave any unused."""
+        if self.missed and self.mesh.shards == 1:
+            sender = worker.labelled("grad_reduce", "unused parameters", "packed", "int32")
+            usage_map = torch.zeros(sum(p.trained for unit in self.units for p in unit.pieces), dtype=torch.int32)
+            await sender.mesh.replicas.sum(worker.ops.alike(usage_map))
 
     @staticmethod
     def _cut(pieces: tuple[Piece, ...], flat: Tensor) -> Values:

@@ -8,6 +8,10 @@ Reduced gradients are sharded and have the parameter dtype.
 With one shard, it follows DDP. The worker holds all gradients plus, from the first step on, a copy of them in the
 buckets (the default ``gradient_as_bucket_view=False``; pytorch/pytorch#41954). If the compute dtype differs from the
 parameter dtype, weights are cast on first use and cached until backward ends, as autocast does.
+
+Under ZeRO-1 and ZeRO-2, the worker keeps all parameters in the compute dtype, and gathers into them. Under ZeRO-1, it
+also keeps all gradients in the reduce dtype, and reduce-scatters them in place, as Megatron-LM's distributed optimizer
+does. Under ZeRO-2, it reduces them as FSDP2 does.
 """
 
 from __future__ import annotations
@@ -121,6 +125,8 @@ class MemoryTracker:
         self._layout, self._footprints, self._widths = layout, footprints, widths
         self._ahead, self._micros, self._reduces_last = ahead, micros, reduces_last
         self._update, self._shards = update, layout.mesh.shards
+        self._has_gather_buffers = self._shards > 1 and not layout.keeps_params
+        self._keeps_gradients = layout.keeps_params and layout.sharding == "optimizer"
         self._now = _Allocations()
         self._moments: list[MemorySnapshot] = []
 
@@ -134,6 +140,10 @@ class MemoryTracker:
         trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:
             now.ddp = trained * self._widths.own  # DDP's gradient buckets
+        if layout.keeps_params:
+            now.whole = {unit.name: self._count_resident_bytes(unit) for unit in layout.units}
+        if self._keeps_gradients:
+            now.ddp = trained * self._widths.reduced
         micro = 0
         while micro < self._micros:
             before = deepcopy(now)
@@ -143,6 +153,8 @@ class MemoryTracker:
             is_steady = skips_repeats and micro > 0 and now == before
             micro = max(micro + 1, self._micros - 1) if is_steady else micro + 1
         rows = trained / self._shards * self._widths.own
+        if self._keeps_gradients and self._widths.reduced != self._widths.own:
+            rows *= 2  # The optimizer needs its shard of the gradients in its own dtype
         self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
         return self._moments
 
@@ -152,8 +164,8 @@ class MemoryTracker:
             for unit in segment.gathers:
                 self._gather(unit)
                 gathers.pop(0)
-            gather_buffers = [self._size(unit) for unit in gathers[: self._ahead]] if self._shards > 1 else []
-            if forward and self._shards > 1 and segment.gathers:
+            gather_buffers = [self._size(unit) for unit in gathers[: self._ahead]] if self._has_gather_buffers else []
+            if forward and self._has_gather_buffers and segment.gathers:
                 gather_buffers.append(self._size(segment.gathers[-1]))  # The unit's own all-gather buffer
             footprint = self._footprint(segment)
             if footprint is not None and not forward:
@@ -180,11 +192,18 @@ class MemoryTracker:
                 self._complete(segment.unit, micro, sum(gather_buffers), reduces)
         if not forward:
             now.buffer = now.activations = 0.0
-            now.whole.clear()
+            if not self._layout.keeps_params:
+                now.whole.clear()
 
     def _gather(self, unit: UnitLayout) -> None:
         if self._shards > 1 or self._widths.working != self._widths.own:
-            self._now.whole[unit.name] = self._size(unit)
+            self._now.whole.setdefault(unit.name, self._size(unit))
+
+    def _count_resident_bytes(self, unit: UnitLayout) -> float:
+        """Return the bytes of a unit's whole parameters, less the worker's shards of those without a master copy."""
+        widths = self._widths
+        masters = self._grad_numel(unit) / self._shards if widths.working != widths.own else 0.0
+        return self._size(unit) - (unit.shard_numel - masters) * widths.own
 
     def _complete(self, unit: UnitLayout, micro: int, gather_buffers: float, reduces: bool) -> None:
         """Reduce a unit's finished gradients, or accumulate them until the last micro-batch."""
@@ -192,6 +211,9 @@ class MemoryTracker:
         if self._shards == 1:
             now.raw.pop(unit.name, None)
             now.ddp += numel * self._widths.own if micro == 0 else 0.0
+            return
+        if self._keeps_gradients:
+            now.raw.pop(unit.name, None)
             return
         if not reduces:
             now.waiting += numel * self._widths.reduced if micro == 0 else 0.0

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from simdist.errors import InputError
@@ -20,7 +20,6 @@ from simdist.optimizers.base import Closure
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist.parallelism.closure import StepClosure
-from simdist.parallelism.equal_blocks import share_between_blocks
 from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
@@ -231,10 +230,18 @@ class Replica(ReplicaEvaluation):
             await transform.simulate(worker, self.layout)
         is_regular = type(self) is Replica and job.task.scale_costs is None  # an override may treat each differently
         rounds = RepeatedLoop(worker, is_regular and job.sync_every)
+        resident: dict[str, Any] = {}
+        reducer = self
         for micros in job.rounds:
-            if await rounds.skips(job.accumulate - micros[0], (memories, buffers)):
+            remaining = job.accumulate - micros[0]
+            if await rounds.skips(remaining - job.defers_replica_sync, (memories, buffers)):
                 losses.append(losses[-1])
                 continue
+            if job.defers_replica_sync:
+                reducer = copy(self)
+                deferred = self.reduction.deferred or remaining > 1
+                reducer.reduction = replace(self.reduction, deferred=deferred, accumulated=reduced)
+                reduced = {}
             buffers = await self._broadcast_buffers(worker, buffers)
             gradients: Gradients | None = None
             unreduced = RepeatedLoop(worker, is_regular)
@@ -243,7 +250,10 @@ class Replica(ReplicaEvaluation):
                     continue
                 scales = job.batch_costs.select(worker, step, micro, data_shard)
                 scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
-                full = await self.forward(worker, local, **scaled)
+                full = await self.forward(worker, local, **scaled, **resident)
+                if self.layout.keeps_params and not resident:
+                    modified = {piece.name for piece in self.bounded}
+                    resident["resident"] = {name: x for name, x in full.items() if name not in modified}
                 if gradients is None:
                     # Parameters do not change until the update, so the first gather serves all micro-batches.
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
@@ -256,7 +266,7 @@ class Replica(ReplicaEvaluation):
                 for _ in range(sum(one.extra_backward_passes for one in job.transforms)):
                     await self.backward(worker, local, {}, memories, step, **scaled)
                 last = micro == micros[-1]
-                gradient_shards, new_memories = await self.backward(
+                gradient_shards, new_memories = await reducer.backward(
                     worker, local, packed if last else {}, memories, step, **scaled
                 )
                 memories = {**memories, **new_memories}
@@ -302,32 +312,25 @@ class Replica(ReplicaEvaluation):
 
     # -- passes -------------------------------------------------------------------------------------------------------
 
-    async def forward(self, worker: Worker, local: Values, scales: CostScales | None = None) -> Values:
-        """Simulate forward unit by unit, and return the gathered parameters in the compute dtype."""
-        full: Values = {}
+    async def forward(
+        self, worker: Worker, local: Values, scales: CostScales | None = None, resident: Values | None = None
+    ) -> Values:
+        """Simulate forward, and return the full parameters in the compute dtype, gathering them unless ``resident``."""
+        full = dict(resident or {})
         for segment in self.layout.passes.forward:
-            for unit in segment.gathers:
+            for unit in segment.gathers if resident is None else ():
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision._float8)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
         for unit in self.layout.units:
-            if unit.pieces[0].name not in full:
+            if any(piece.name not in full for piece in unit.pieces):
                 # FSDP2 never gathers a unit that is not called, but the module still needs its values.
-                full |= await self.layout.gather(unit, local, worker.labelled("diagnostic", unit.name, "params"))
+                full = await self.layout.gather(unit, local, worker.labelled("diagnostic", unit.name, "params")) | full
         return {name: self.job.precision.computing(x) for name, x in full.items()}
 
     def packed(self, gradients: Gradients, worker: Worker) -> dict[Any, Any]:
         """Pack the gradients into their flat reduction buffers, as deferred values for :meth:`backward`."""
-        buffers = {}
-        for unit in self.layout.units:
-            on_wire = worker.labelled("grad_reduce", unit.name, "grads")
-            for buffer in unit.buffers:
-                use, key = self.reduction.use_of(buffer, on_wire), buffer[0].name
-                pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=self.job.precision.reduce)
-                if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
-                    pack = partial(self.layout.pack_into, buffer, out=total, add=True)
-                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)
-        return buffers
+        return self.reduction.pack(gradients, worker, self.job.precision.reduce)
 
     async def backward(
         self,
@@ -370,12 +373,8 @@ class Replica(ReplicaEvaluation):
             new |= states
             crossings = {}
         assert not packed, "every gradient buffer must be reduced by the end of backward"
-        if reduced and self.layout.missed and self.layout.mesh.shards == 1:
-            sender = worker.labelled("grad_reduce", "unused parameters", "packed", "int32")
-            usage_map = torch.zeros(
-                sum(p.trained for unit in self.layout.units for p in unit.pieces), dtype=torch.int32
-            )
-            await sender.mesh.replicas.sum(worker.ops.alike(usage_map))
+        if reduced:
+            await self.layout.reduce_usage_map(worker)
         mixed_precision = self.job.precision.reduce is not None or self.job.precision.compute is not None
         return ({name: x.to(local[name].dtype) for name, x in reduced.items()} if mixed_precision else reduced), new
 

@@ -78,6 +78,11 @@ FEATURES = {
     "precision": Feature("precision.param_dtype precision.reduce_dtype"),
     "one_replica": Feature("mesh.replicas", "1", lambda size, _: size == 1, "2"),
     "one_stage": Feature("mesh.stages", "1", lambda size, _: size == 1, "2"),
+    "kept_params": Feature("mesh.sharding"),
+    "sharded_gradients": Feature(
+        "mesh.sharding", "gradients", lambda kind, s: kind == "gradients" and s._accumulate_sync != "last", "optimizer"
+    ),
+    "resharding": Feature("mesh.reshard_after_forward", "true", lambda reshards, _: reshards),
     "by_unit": Feature("mesh.gradient_sync", "by_unit", lambda sync, _: sync == "by_unit"),
     "lockstep": Feature("engine.lockstep", "true", lambda lockstep, _: lockstep),
     "unequal_lockstep": Feature(
@@ -126,6 +131,9 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("evaluation.ema", "evaluation.swa"): "only one model is evaluated and saved",
     ("accumulate_sync", "stages"): "stages reduce their gradients after the last micro-batch",
     ("accumulate_sync", "privacy"): "gradients would be sent before the step's noise is added",
+    ("sharded_gradients", "stages"): "stages reduce their gradients after the last micro-batch",
+    ("sharded_gradients", "privacy"): "gradients would be sent before the step's noise is added",
+    ("resharding", "kept_params"): "workers keep the whole parameters",
     ("stages", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("tensor", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("privacy", "buffers"): "neither clipping nor noise covers buffers, which GroupNorm and LayerNorm do without",

@@ -105,7 +105,8 @@ class Scenario(Settings):
         accumulate: number of micro-batches of size ``workload.batch`` per worker and step; the loss is their mean.
             With ``mesh.stages``, they flow through the pipeline.
         accumulate_sync: when gradients are reduced: after the ``last`` micro-batch only (as with DDP's ``no_sync`` or
-            FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch.
+            FSDP2's ``set_requires_gradient_sync(False)``), or after ``every`` micro-batch. ``shards`` reduce-scatters
+            after each one, and averages over replicas once, as with FSDP2's ``set_requires_all_reduce(False)``.
         clip_grad_norm: maximum global gradient norm, over all parameters and shards, applied before the update.
         clip_grad_scope: which gradient ``clip_grad_norm`` limits: the ``global`` mean, or each ``replica``'s own before
             replicas communicate. ``global`` costs an all-reduce if the optimizer, like Dion, never forms the mean.
@@ -134,7 +135,7 @@ class Scenario(Settings):
     )
     lr_schedule: LearningRate = Field(default_factory=LearningRate)
     accumulate: PositiveInt = 1
-    accumulate_sync: Literal["last", "every"] = "last"
+    accumulate_sync: Literal["last", "every", "shards"] = "last"
     clip_grad_norm: PositiveFloat | None = None
     clip_grad_scope: Literal["global", "replica"] = "global"
     activation_checkpointing: Annotated[Coerced[Checkpointing], BeforeValidator(_bool_to_mode)] = "none"
@@ -201,6 +202,14 @@ class Scenario(Settings):
             dtypes |= dict.fromkeys(("activations", "activation_grads"), self.computes_in)
         configured = self.wire.model_dump(exclude_none=True)
         return self.schedule.adapt_codecs({kind: native(format_) for kind, format_ in dtypes.items()} | configured)
+
+    @property
+    def _accumulate_sync(self) -> str:
+        """The ``accumulate_sync`` that takes effect on this mesh."""
+        if self.accumulate_sync == "every":
+            return "every"
+        shards_gradients = self.accumulate_sync == "shards" or self.mesh.sharding == "gradients"
+        return "shards" if shards_gradients and self.mesh.shards > 1 and self.accumulate > 1 else "last"
 
     @property
     def computes_in(self) -> MatmulDtype:

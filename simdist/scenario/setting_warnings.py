@@ -128,6 +128,7 @@ def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
         "precision.param_dtype": (same_dtype, "it is already the run's dtype"),
         "mesh.sequence_parallel": (mesh.tensor == 1, "mesh.tensor is 1"),
         "mesh.reshard_after_forward": (mesh.shards == 1, "mesh.shards is 1"),
+        "mesh.sharding": (mesh.shards == 1, "mesh.shards is 1"),
         "lr_schedule.final": (rates.shape in ("constant", "step"), f"lr_schedule.shape is {rates.shape}"),
         "lr_schedule.gamma": (rates.shape != "step", f"lr_schedule.shape is {rates.shape}"),
         "lr_schedule.reference_batch": (rates.scaling == "none", "lr_schedule.scaling is none"),
@@ -141,6 +142,10 @@ def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
             "overlap.policy is none",
         ),
     }
+    if scenario.accumulate_sync == "shards" and mesh.shards == 1:
+        conditions["accumulate_sync"] = (True, "mesh.shards is 1")
+    if mesh.sharding != "full":
+        conditions["mesh.reshard_after_forward"] = (True, f"mesh.sharding is {mesh.sharding}")
     for key, (idle, reason) in conditions.items():
         value, default = read_setting(scenario, key)
         if idle and value != default:

@@ -33,6 +33,9 @@ class MeshSettings(Settings):
     Attributes:
         replicas: number of copies of the model, R.
         shards: number of workers across which each copy, or each of its stages, is sharded, F.
+        sharding: what the shards divide. ``full`` is FSDP or ZeRO-3. With ``optimizer`` (ZeRO-1), every worker keeps
+            the whole parameters and gradients, and gathers the updated parameters once per step. ``gradients`` (ZeRO-2)
+            also reduce-scatters the gradients after each micro-batch, and keeps only its shard of them.
         stages: number of pipeline stages into which each copy is split, P; a step has ``accumulate`` micro-batches
             (docs/pipelines.md).
         split_at: the FSDP units with which the stages after the first begin, such as ``[blocks.3]``. Null balances the
@@ -60,6 +63,7 @@ class MeshSettings(Settings):
 
     replicas: PositiveInt = 1
     shards: PositiveInt = 1
+    sharding: Literal["optimizer", "gradients", "full"] = "full"
     stages: PositiveInt = 1
     split_at: tuple[str, ...] | None = None
     tensor: PositiveInt = 1
@@ -70,7 +74,7 @@ class MeshSettings(Settings):
     matrix_batches: Literal["owners"] | None = None
     shard_dim: Literal["auto"] | None = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"tensor", "sequence_parallel", "shard_dim"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"tensor", "sequence_parallel", "shard_dim", "sharding"})
 
     @model_validator(mode="after")
     def _check_workers(self) -> MeshSettings:

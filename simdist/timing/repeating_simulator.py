@@ -47,20 +47,20 @@ class ShortStep(NamedTuple):
 
 def shorten_step(step: StepOps) -> ShortStep | None:
     """Return a step without most of its leading equal micro-batches, or None if it has few."""
-    starts = list(islice(find_micro_batches(step), 2))
-    if len(starts) < 2:
+    starts = list(islice(find_micro_batches(step), 3))
+    if len(starts) < 3:
         return None
-    first, second = starts
-    micro_batch = step[first:second]
+    _, second, third = starts  # the first may differ, as it does if it alone gathers the parameters
+    micro_batch = step[second:third]
     length = len(micro_batch)
     copies = 1
     # Each copy must be followed by the start of another micro-batch.
-    while step[first + copies * length : first + (copies + 1) * length + 1] == (*micro_batch, micro_batch[0]):
+    while step[second + copies * length : second + (copies + 1) * length + 1] == (*micro_batch, micro_batch[0]):
         copies += 1
-    if copies - 2 < MIN_OMITTED:
+    if copies - 1 < MIN_OMITTED:
         return None
-    ops = step[: second + length] + step[first + copies * length :]
-    return ShortStep(ops, slice(second, second + length), copies - 2)
+    ops = step[:third] + step[second + copies * length :]
+    return ShortStep(ops, slice(second, third), copies - 1)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -181,7 +181,10 @@ def _synchronised(model: Any, scenario: Scenario, micro: int) -> AbstractContext
     now = scenario.accumulate_sync == "every" or micro == scenario.accumulate - 1
     if isinstance(model, DistributedDataParallel):
         return nullcontext() if now else model.no_sync()
-    model.set_requires_gradient_sync(now)
+    if scenario.accumulate_sync == "shards":
+        model.set_requires_all_reduce(now)
+    else:
+        model.set_requires_gradient_sync(now)
     return nullcontext()
 
 

@@ -23,6 +23,7 @@ CHANGES = {
     "precision.param_dtype": "float32",
     "precision.reduce_dtype": "bfloat16",
     "mesh.reshard_after_forward": False,
+    "mesh.sharding": "optimizer",
     "mesh.gradient_sync": "once",
     "mesh.matrix_batches": "owners",
     "mesh.shard_dim": "auto",

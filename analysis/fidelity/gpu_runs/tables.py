@@ -48,7 +48,7 @@ def _describe_model(run: Any) -> dict[str, Any]:
 
 
 def _describe_layout(run: Any) -> dict[str, Any]:
-    # Context parallelism is planned as more workers with whole sequences, and ZeRO-1 as FSDP that gathers once.
+    # Context parallelism is planned as more workers with whole sequences.
     workers = run.dp * run.cp
     axis = "shards" if run.zero else "replicas"
     settings = {"mesh.replicas": 1, "mesh.shards": 1, f"mesh.{axis}": workers}
@@ -56,8 +56,8 @@ def _describe_layout(run: Any) -> dict[str, Any]:
     settings["activation_checkpointing"] = run.checkpointing
     if run.zero == 3:
         settings["accumulate_sync"] = "every" if run.accumulate > 1 else "last"
-    elif run.zero and workers > 1 and run.pp == 1:
-        settings["mesh.reshard_after_forward"] = False
+    elif run.zero and workers > 1:
+        settings["mesh.sharding"] = "optimizer" if run.zero == 1 else "gradients"
     if run.grad_dtype == "bf16":
         settings["wire.grads"] = "bf16"
     if run.precision == "fp8":

@@ -203,7 +203,7 @@ def estimate_memory(
     footprints = cache(partial(_measure_for, scenario, measure, working))
     chosen = scenario.activation_checkpointing
     ahead = scenario.overlap.gathered_ahead
-    reduces_last = scenario.accumulate_sync == "last"
+    reduces_last = scenario._accumulate_sync == "last"
     update = _peak_optimizer_bytes(ops)
 
     def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:

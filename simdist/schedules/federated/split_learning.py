@@ -66,9 +66,12 @@ class SplitLearning(FederatedSchedule):
     local_loss_steps: NonNegativeInt = 0
 
     sends_activations: ClassVar[bool] = True
-    conflicts: ClassVar[Conflicts] = dict.fromkeys(
-        ("attack", "closure", "gradient_rule", "privacy"), "divides each gradient between a client and the server"
-    )
+    conflicts: ClassVar[Conflicts] = {
+        **dict.fromkeys(
+            ("attack", "closure", "gradient_rule", "privacy"), "divides each gradient between a client and the server"
+        ),
+        "sharded_gradients": "reduces gradients after the last micro-batch",
+    }
 
     @model_validator(mode="after")
     def _check_local_loss(self) -> SplitLearning:

@@ -28,10 +28,15 @@ def skip_micro_batches(graph: StepGraph, seconds: Floats, share: float, kernels:
         kernels: by index, the tasks that stand for the kernels of the preceding collective.
     """
     filled, seconds = dict(_fill_micro_batches(graph.step, share)), seconds.copy()
+    # If only the first micro-batch gathers the parameters, the others need that gather too.
+    last = max(find_micro_batches(graph.step), default=len(graph.step))
+    gathers_each = any(getattr(op, "purpose", "") == _GATHER for wave in graph.step[last : last + 1] for op in wave)
     for number, task in enumerate(graph.tasks):
         if not task.places or (fraction := filled.get(task.places[0][0])) is None:
             continue
         purpose = getattr(task.ops[0], "purpose", "")
+        if purpose == _GATHER and not gathers_each:
+            continue
         if task.computes and purpose in PASSES:
             seconds[number] *= fraction / share
         elif task.collective is not None and purpose in _PASS_TRANSFERS and not fraction:

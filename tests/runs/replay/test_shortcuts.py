@@ -84,7 +84,8 @@ def draw_scenario(seed, staged):
         "activation_checkpointing": rng.choice(["none", "full"]),
     }
     if not staged and rng.random() < 0.4:
-        settings["accumulate_sync"] = "every"
+        settings["accumulate_sync"] = rng.choice(["every", "shards"])
+    mesh["sharding"] = rng.choice(["full", "optimizer", "full" if staged else "gradients"])
     (scenario,) = build_plan_scenarios(model, settings | method, {}).values()
     return scenario
 
