@@ -148,13 +148,15 @@ def plan_command(
     notes = list(dict.fromkeys(note for own in list_plan_notes(list(plans.values()), given) for note in own))
     for note in notes:
         console.print(f"note: {note}", highlight=False, markup=False)
+    advice = list_measurement_advice(points.values())
     if verbose or others:
         for table in build_plan_tables(list(zip(titles, plans.values(), strict=True)), console.width):
             console.print(table)
+        for line in advice:
+            print(line)
     else:
-        print("Add --verbose for the full table, or --compare to rank other methods.")
-    for line in list_measurement_advice(points.values()):
-        print(line)
+        measure = "--measured 52000tokens/s (your speed) to narrow the range, " if advice else ""
+        print(f"Add {measure}--verbose for details, or --compare to rank methods.")
     for line in explain_bandwidth_plateaus(
         [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
     ):

@@ -273,12 +273,13 @@ def test_memory_of_ddp_by_hand() -> None:
 
 @pytest.mark.slow
 def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> None:
-    one = gpt2()
+    eager = {"compute.software": "eager"}  # a fused loss has no float32 copies of the logits
+    one = plan(point("gpt2-124m", **eager))
     assert resolve_compute_dtype(one.scenario) == torch.bfloat16
     found = [_passing(one.memory.peak(way)) for way in ("none", "selective", "full")]
     assert found == sorted(found, reverse=True)
     assert found[0] > 1.3 * found[2]
-    wide, two = (plan(point("gpt2-124m", **{key: value})).memory for key, value in WIDER)
+    wide, two = (plan(point("gpt2-124m", **eager, **{key: value})).memory for key, value in WIDER)
     # losses are computed in single precision either way
     assert 1.2 * found[0] < _passing(wide.peak()) < 2 * found[0]
     assert _passing(two.peak()) == pytest.approx(2 * found[0], rel=1e-2)
@@ -331,9 +332,9 @@ def test_a_device_of_ones_own_has_the_memory_that_it_is_given() -> None:
 @pytest.mark.slow
 def test_formats_of_the_passes_can_be_planned_without_text() -> None:
     """What a loss would be rounded to is asked of runs only: a plan has no losses."""
+    common = {"wire.params": "bf16", "wire.grads": "fp32", "compute.mfu": 0.4}
     halved, single = (
-        plan(point("gpt2-124m", **{"precision.param_dtype": name, "wire.params": "bf16", "wire.grads": "fp32"}))
-        for name in ("bfloat16", "float32")
+        plan(point("gpt2-124m", **{"precision.param_dtype": name, **common})) for name in ("bfloat16", "float32")
     )
     # plain float32 on an H100 has a fifteenth of the rate
     assert single.split["compute_seconds"] > 10 * halved.split["compute_seconds"]

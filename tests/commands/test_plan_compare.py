@@ -44,8 +44,9 @@ def test_the_ranking_leads_with_the_fastest_method(compared):
     assert methods["As configured"]["schedule"] == "local_sgd"
     days = [method["days"] for method in methods.values()]
     assert days == sorted(days)
-    assert output.startswith(f"Fastest: {next(iter(methods))}")
-    assert f"{methods['AdamW, one site']['days'] / days[0]:.3g}x" in output.splitlines()[0]
+    tie, leader, *_ = output.splitlines()
+    assert tie.startswith(f"Fastest: a tie of {next(iter(methods))}")
+    assert f"{methods['AdamW, one site']['days'] / days[0]:.3g}x" in leader
     assert output.count("convergence") == 1
     assert (folder / "out" / "utilization.png").stat().st_size
     for method in methods.values():

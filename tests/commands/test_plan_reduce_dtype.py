@@ -66,7 +66,7 @@ def test_plans_share_a_simulator_only_on_the_same_network() -> None:
 
 @pytest.mark.slow
 def test_what_hides_under_computing_in_bf16_may_not_in_fp32() -> None:
-    fast = {"network.bandwidth": "4Tbit/s", "network.latency": 0, "compute.contention": 0}
+    fast = {"network.bandwidth": "4Tbit/s", "network.latency": 0, "compute.contention": 0, "compute.mfu": 0.4}
     found = plan_with_both_dtypes(small(**{"wire.grads": "bf16", **fast}))
     assert found.split["exposed_comm_seconds"] < MIN_STEP_FRACTION * found.step_seconds
     assert found.otherwise is not None

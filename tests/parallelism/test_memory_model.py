@@ -45,6 +45,7 @@ def planned(name: str, dtype: torch.dtype) -> PeakMemory:
         "mesh.shards": SHARDS,
         "wire.params": native(dtype),
         "precision.output_dtype": None,
+        "compute.software": "eager",  # the tracked step calls PyTorch's own cross-entropy
         "workload.units": MODELS[name],
     }
     (scenario,) = build_plan_scenarios(f"{FILE}:{name}", changes, {}).values()

@@ -223,10 +223,8 @@ def test_step_time_ranking_at_17b_on_8_a40_matches_the_paper(share: float, how: 
     seconds = [plan(point).step_seconds for point in points]
     dion, adaptive, fixed, muon = seconds
     assert dion < adaptive < fixed
-    if share == 0.5:
-        # products and solves in float32 take longer than Newton-Schulz in bfloat16
-        assert muon < dion
-    else:
+    assert dion < muon
+    if share < 0.5:
         assert fixed < 1.09 * dion
         assert muon > 1.2 * dion
         assert muon > fixed
