@@ -159,9 +159,9 @@ def rank_methods(
     """
     fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
     points = _build_points(model, fixed, layout, parse_measured_step(measured, measured_on))
-    ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization)
+    ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization, given=fixed)
     _print_unused(list_baseline_notes(ranked.baseline, [method.plan for method in ranked.methods]))
-    return ranked
+    return ranking.add_bf16_label(ranked)
 
 
 def _build_points(

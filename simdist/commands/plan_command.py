@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from simdist.commands.plan_header import (
     list_measurement_advice,
     list_setup_lines,
 )
+from simdist.commands.plan_layout import choose_layouts
 from simdist.commands.plan_reduce_dtype import planner
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
@@ -33,7 +35,7 @@ from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
 from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.measured_speed import calibrate_plan
-from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory
+from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
 from simdist.runs.estimate.model_argument import is_bare_model
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.runs.estimate.notes import list_plan_notes
@@ -81,6 +83,7 @@ def plan_command(
     tokens: float | None = None,
     verbose: bool = False,
     returns_data: bool = True,
+    best_layout: bool = False,
 ) -> dict[str, Any]:
     """Estimate every combination of ``--over``, print the results, and return the estimates as plain data.
 
@@ -90,6 +93,7 @@ def plan_command(
         tokens: the token budget, for which the training time is shown.
         verbose: whether to print all settings and the table for a single plan too, as for several.
         returns_data: if false, the result is empty, which saves the figures that only JSON output has.
+        best_layout: whether to plan each scenario in its fastest layout, whose options are printed first.
 
     Raises:
         InputError: if the model is unknown, a setting is invalid, or the training method's communication cannot be
@@ -98,6 +102,10 @@ def plan_command(
     from rich.console import Console
 
     points = resolve_plan_scenarios(model, changes, over, layout)
+    layouts: dict[str, dict[str, Any]] = {}
+    if best_layout:
+        layouts = choose_layouts(points, {*parse_set(changes), *parse_over(over)})
+        points = {name: change_plan(scenario, layouts[name]) for name, scenario in points.items()}
     if any(scenario.losses for scenario in points.values()):
         from simdist.commands.plan_losses import import_command
 
@@ -156,7 +164,7 @@ def plan_command(
             print(line)
     else:
         measure = "--measured 52000tokens/s (your speed) to narrow the range, " if advice else ""
-        print(f"Add {measure}--verbose for details, or --compare to rank methods.")
+        print(f"Add {measure}--verbose, --best-layout or --compare.")
     for line in explain_bandwidth_plateaus(
         [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
     ):
@@ -172,6 +180,7 @@ def plan_command(
                 "days": None if tokens is None else estimate.count_days(tokens),
                 "remedy": (own := remedies[name]) and own._asdict(),
                 "memory_fit": fit and fit.to_dict(),
+                "best_layout": layouts.get(name),
                 "unhelpful_sites": unhelpful and unhelpful._asdict(),
             }
             for name, estimate in plans.items()
@@ -188,7 +197,7 @@ def _review_sites(scenario: Scenario, fit: MemoryFit, simulators: SimulatorCache
     with suppress(InputError):  # the optimizer may need this schedule or several replicas
         synchronous = vary_scenario(scenario, {"schedule": "every_step", "compression": {}})
         alone = plan_best_site(synchronous, simulators)
-    return find_unhelpful_sites(scenario, fit.plan, alone, simulators)
+    return find_unhelpful_sites(scenario, fit.plan, alone, partial(plan_in_memory, simulators=simulators))
 
 
 def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:

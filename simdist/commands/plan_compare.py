@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,12 +38,14 @@ from simdist.runs.estimate.crossover import Crossover, find_crossover
 from simdist.runs.estimate.memory_fit import rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.notes import list_baseline_notes
+from simdist.runs.estimate.one_site import list_sites
 from simdist.runs.estimate.ranking import (
     DEFAULT_UTILIZATION,
     ONE_SITE,
     OWN_METHOD,
     RankedMethod,
     Ranking,
+    add_bf16_label,
     rank_methods,
 )
 from simdist.runs.estimate.remedies import MIN_SPEEDUP
@@ -61,6 +63,7 @@ def compare_command(
     study: Path | None,
     site_names: Sequence[str] = (),
     verbose: bool = False,
+    given: Collection[str] = (),
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure, and return it as plain data.
 
@@ -71,6 +74,7 @@ def compare_command(
         out: the output folder; by default a new one under ``runs``.
         study: where to write a small convergence study of the same methods.
         verbose: whether to print the full table of each method too.
+        given: the dotted keys that the user has set.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -86,9 +90,9 @@ def compare_command(
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
         target = DEFAULT_UTILIZATION if utilization is None else utilization
-        ranking = rank_methods(scenario, target, _report_progress, traces_curves=True)
+        ranking = rank_methods(scenario, target, _report_progress, traces_curves=True, given=given)
         crossover = find_crossover(ranking)
-        result = {**ranking.to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
+        result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         figure = _save_ranking(ranking, result, folder)
         if study is not None:
             _write_study(ranking, study)
@@ -96,7 +100,7 @@ def compare_command(
     print(*_describe_winner(ranking, tokens, site_names), sep="\n")
     if _list_fitting(ranking):
         console.print(_build_table(ranking, tokens))
-    for line in _describe_layouts(ranking):
+    for line in (*_describe_layouts(ranking), *_describe_traffic(ranking)):
         print(line)
     if _has_break_even(ranking):
         print("break-even: a method beats one site if it needs fewer than this many times the tokens.")
@@ -250,11 +254,31 @@ def _number_layouts(ranking: Ranking) -> dict[str, str]:
 
 
 def _describe_layouts(ranking: Ranking) -> list[str]:
-    lines = [f"{mark} To fit in memory: {options}" for options, mark in _number_layouts(ranking).items()]
+    lines = [f"{mark} Best layout that fits: {options}" for options, mark in _number_layouts(ranking).items()]
     fits = {method.candidate.label: method.fit for method in ranking.methods}
     if sizes := [f"{label} {round_size(fit.needed)}" for label, fit in fits.items() if fit and not fit.plan]:
         lines.append(f"Not ranked, with the least memory found per GPU: {'; '.join(sizes)}")
     return lines
+
+
+def _describe_traffic(ranking: Ranking) -> list[str]:
+    """Return the line on the rows' precision, and those on the rows whose slow-link bytes grow with the batch."""
+    codecs = ranking.scenario.codecs
+    lines = [f"Before compression, all rows send {codecs['grads']} gradients and {codecs['factors']} factors (wire.*)."]
+    if growing := [one.candidate.label for one in _list_fitting(ranking) if _crosses_per_micro_batch(one.plan)]:
+        lines.append(f"Slow-link bytes grow with the batch, because each micro-batch crosses: {'; '.join(growing)}")
+    return lines
+
+
+def _crosses_per_micro_batch(plan: RunEstimate) -> bool:
+    scenario = plan.scenario
+    mesh = scenario.mesh
+    if not plan.bottleneck_bytes_per_step:
+        return False
+    if scenario.accumulate_sync == "every" and not scenario.schedule.differs:
+        return True
+    spans_sites = any(len(site) % (scenario.workers // mesh.replicas) for site in list_sites(scenario))
+    return spans_sites and (mesh.stages > 1 or mesh.sharding != "optimizer")
 
 
 def _describe_batch(method: RankedMethod, ranking: Ranking) -> str:

@@ -44,7 +44,7 @@ def format_scaled_study(ranking: Ranking) -> str:
         InputError: if the plan has one replica, a bandwidth trace, or no traffic on the links of ``network.bandwidth``.
     """
     large, (bandwidth, latency) = ranking.baseline, find_slow_link(ranking.scenario)
-    if large.scenario.mesh != ranking.scenario.mesh:  # the baseline merged replicas to fit in memory
+    if large.scenario.mesh.replicas != ranking.scenario.mesh.replicas:  # the baseline merged replicas to fit in memory
         large = plan(vary_scenario(ranking.scenario, BASELINE))
     if large.scenario.mesh.replicas < 2 or not large.bottleneck_bytes_per_step:
         raise InputError(

@@ -58,10 +58,10 @@ def plan(
         str,
         typer.Argument(metavar="MODEL", help="Preset, Hugging Face model, scenario or FILE.py:FN."),
     ],
-    sites: Annotated[int | None, typer.Option("--sites", metavar="N", help="Sites, with one replica each.")] = None,
-    gpus_per_site: Annotated[
-        int | None, typer.Option("--gpus-per-site", metavar="N", help="GPUs at each site (default 8).")
+    sites: Annotated[
+        int | None, typer.Option("--sites", metavar="N", help="One replica each, on --gpus-per-site N (8) GPUs.")
     ] = None,
+    gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)] = None,
     site: Annotated[
         list[str] | None, typer.Option("--site", metavar="GPUS[,LINK]", help="A site, such as 4xa100; repeatable.")
     ] = None,
@@ -75,10 +75,13 @@ def plan(
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
-    compare: Annotated[bool, typer.Option("--compare", help="Rank the applicable methods.")] = False,
-    utilization: Annotated[
-        float | None, typer.Option("--utilization", metavar="X", help="Target of --compare (default 0.8).")
-    ] = None,
+    compare: Annotated[
+        bool, typer.Option("--compare", help="Rank methods; --utilization X sets their target (0.8).")
+    ] = False,
+    best_layout: Annotated[
+        bool, typer.Option("--best-layout", help="Search for the fastest layout that fits.")
+    ] = False,
+    utilization: Annotated[float | None, typer.Option("--utilization", metavar="X", hidden=True)] = None,
     study: Annotated[
         Path | None, typer.Option("--study", metavar="FILE", help="Write a small study of the compared methods.")
     ] = None,
@@ -142,7 +145,7 @@ def plan(
         if step is not None:
             changes = [*changes, calibrate_command(model, changes, layout, step)]
         if not compare and study is None and utilization is None:
-            return plan_command(model, changes, over or [], out, layout, budget, verbose, returns_data=as_json)
+            return plan_command(model, changes, over or [], out, layout, budget, verbose, as_json, best_layout)
         from simdist.commands.plan_compare import compare_command
 
         points = resolve_plan_scenarios(model, changes, over or [], layout)
@@ -151,7 +154,7 @@ def plan(
                 "got --losses with --compare, but a curve belongs to one method; expected one plan for each curve, and "
                 "`simdist report` to compare them"
             )
-        return compare_command(points, budget, utilization, out, study, layout.names, verbose)
+        return compare_command(points, budget, utilization, out, study, layout.names, verbose, parse_set(changes))
 
 
 @app.command(epilog=example("simdist report runs/first runs/second"))

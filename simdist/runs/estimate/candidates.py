@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -55,7 +55,6 @@ _ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5
 
 CANDIDATES = (
     Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
-    Candidate("AdamW, bf16 gradients", {"wire.grads": "bf16"}, "accumulate", across_replicas=False, study=None),
     Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY),
     Candidate(
         "Orth-Dion",
@@ -93,13 +92,24 @@ CANDIDATES = (
     Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
     Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
 )
-_LARGE_BATCH_LABEL, _PIPELINE_LABEL = "AdamW, bf16, large batch", "AdamW, pipeline"
+#: A second label of the baseline when all methods send bf16, under which programs look it up.
+BF16_LABEL = "AdamW, bf16 gradients"
+_LARGE_BATCH_LABEL = "AdamW, large batch"
+_BF16_LARGE_BATCH_LABEL = "AdamW, bf16, large batch"
+_PIPELINE_LABEL = "AdamW, pipeline"
 #: All labels, in the order that gives each its line style. The baseline's variants come last.
-LABELS = (
-    *sorted((one.label for one in CANDIDATES), key=lambda label: label.startswith("AdamW, ")),
-    _LARGE_BATCH_LABEL,
-    _PIPELINE_LABEL,
-)
+LABELS = (*(one.label for one in CANDIDATES), _LARGE_BATCH_LABEL, _BF16_LARGE_BATCH_LABEL, _PIPELINE_LABEL)
+
+
+def select_precision(scenario: Scenario, given: Collection[str]) -> dict[str, str]:
+    """Return the overrides with which all methods send bf16 in place of fp32, unless the keys ``given`` ask for that.
+
+    Halving the bytes is the first remedy for a slow link, so a method has to beat a baseline that uses it.
+    """
+    if scenario.codecs["grads"] != "fp32" or {"wire", "wire.grads", "precision.reduce_dtype"} & set(given):
+        return {}
+    kinds = [kind for kind in ("grads", "factors") if scenario.codecs[kind] == "fp32" and f"wire.{kind}" not in given]
+    return {f"wire.{kind}": "bf16" for kind in kinds}
 
 
 def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iterator[Candidate]:
@@ -114,8 +124,8 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         accumulate -= accumulate % scenario.accumulate  # the shares stay whole examples
     if mesh.replicas > 1 and accumulate > scenario.accumulate:
-        large = {"wire.grads": "bf16", "accumulate": accumulate, "accumulate_sync": "last"}
-        yield Candidate(_LARGE_BATCH_LABEL, large, None, study=None)
+        label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
+        yield Candidate(label, {"accumulate": accumulate, "accumulate_sync": "last"}, None, study=None)
     if mesh.replicas > 1 and mesh.stages == 1:
         # One stage replaces each replica, and more micro-batches keep the global batch the same.
         count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))

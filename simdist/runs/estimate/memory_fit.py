@@ -7,20 +7,25 @@ Only the layouts that fit are timed.
 
 from __future__ import annotations
 
+import math
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from simdist.communication.descriptors import StepOps
+from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
 from simdist.runs.estimate.batch_split import keep_global_batch
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, build_planned_job, plan
-from simdist.runs.estimate.memory import CHECKPOINTING_MODES, PeakMemory, estimate_job_memory
+from simdist.runs.estimate.memory import SAFETY_MARGIN, PeakMemory, estimate_job_memory
 from simdist.runs.estimate.model_scenarios import count_plan_steps
 from simdist.runs.estimate.one_site import list_sites
+from simdist.runs.estimate.pass_layouts import PassLayout, bound_step_seconds, get_pass_layout, list_smaller_layouts
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.schedules import Job
 
 #: Stages are tried only up to this many workers, because a pipeline's plan simulates each of them.
 MAX_PIPELINE_WORKERS = 64
@@ -51,7 +56,7 @@ class MemoryFit(NamedTuple):
         }
 
 
-class _Probe(NamedTuple):
+class MemoryProbe(NamedTuple):
     """What the search needs of a layout's dry run."""
 
     scenario: Scenario
@@ -63,8 +68,8 @@ class _Probe(NamedTuple):
 def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
     if estimate.memory.fits():
-        return _describe_plan({}, estimate)
-    return _search_layouts(_Probe(estimate.scenario, estimate.memory, estimate.held, estimate.ops), simulators)
+        return describe_fit({}, estimate)
+    return _search_layouts(MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate.ops), simulators)
 
 
 def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunEstimate, MemoryFit]:
@@ -73,15 +78,15 @@ def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunE
     Raises:
         InputError: if the scenario cannot be planned.
     """
-    probe = _probe_memory(scenario, simulators)
+    probe = probe_memory(scenario, simulators)
     if probe.memory.fits():
         estimate = plan(scenario, simulators)
-        return estimate, _describe_plan({}, estimate)
+        return estimate, describe_fit({}, estimate)
     fit = _search_layouts(probe, simulators)
     return fit.plan or plan(scenario, simulators), fit
 
 
-def _search_layouts(probe: _Probe, simulators: SimulatorCache) -> MemoryFit:
+def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit:
     scenario = probe.scenario
     mesh = scenario.mesh
     # With one replica, a method that acts between replicas would no longer be that method.
@@ -93,7 +98,7 @@ def _search_layouts(probe: _Probe, simulators: SimulatorCache) -> MemoryFit:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # these would concern settings that the user did not give
         found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
-        found += _vary_passes(scenario, {}, probe, simulators)
+        found += vary_passes(scenario, {}, probe, list_smaller_layouts(scenario), simulators)
         for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
             if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
                 found += _merge_replicas(scenario, axis, factors, simulators)
@@ -105,7 +110,8 @@ def rank_fit(fit: MemoryFit) -> tuple[bool, float]:
     return (False, fit.plan.count_days(1)) if fit.plan else (True, fit.needed / (fit.available or 1.0))
 
 
-def _describe_plan(settings: dict[str, Any], estimate: RunEstimate) -> MemoryFit:
+def describe_fit(settings: dict[str, Any], estimate: RunEstimate) -> MemoryFit:
+    """Return the result for an estimate in the layout that ``settings`` give."""
     memory = estimate.memory
     return MemoryFit(settings, estimate if memory.fits() else None, memory.reserved(), memory.device)
 
@@ -122,43 +128,73 @@ def _merge_replicas(scenario: Scenario, axis: str, factors: list[int], simulator
         sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
         with suppress(InputError):  # the model or method does not support this mesh
             settings = keep_global_batch(scenario, sizes)
-            probe = _probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
-            found += _vary_passes(scenario, settings, probe, simulators)
+            probe = probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
+            found += vary_passes(scenario, settings, probe, list_smaller_layouts(probe.scenario), simulators)
         if any(fit.plan for fit in found):
             break
     return found
 
 
-def _probe_memory(scenario: Scenario, simulators: SimulatorCache) -> _Probe:
+def probe_memory(scenario: Scenario, simulators: SimulatorCache) -> MemoryProbe:
+    """Record a scenario and estimate its memory, without timing it."""
     task = simulators.get_task(scenario)
     job, (recording, held, _) = simulators.record(scenario, task)
     _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, recording.busiest_ops)
-    return _Probe(scenario, memory, held, recording.busiest_ops)
+    return MemoryProbe(scenario, memory, held, recording.busiest_ops)
 
 
-def _vary_passes(
-    scenario: Scenario, mesh: dict[str, Any], probe: _Probe, simulators: SimulatorCache
+def vary_passes(
+    scenario: Scenario,
+    mesh: dict[str, Any],
+    probe: MemoryProbe,
+    layouts: Iterable[PassLayout],
+    simulators: SimulatorCache,
+    limit: float | None = None,
 ) -> Iterator[MemoryFit]:
-    """Yield layouts on the mesh of ``probe``, except those that are more restrictive than one that fits."""
-    chosen = CHECKPOINTING_MODES.index(scenario.activation_checkpointing)
-    fitting: list[tuple[int, bool]] = []
-    for batching in _list_batchings(probe.scenario):
-        reduces_each = "accumulate_sync" in batching
-        limit = min((mode for mode, each in fitting if each <= reduces_each), default=len(CHECKPOINTING_MODES))
+    """Yield ``layouts`` on the mesh of ``probe``, except those that cannot be faster than an earlier one that fits.
+
+    Args:
+        mesh: the overrides of ``scenario`` that ``probe`` has.
+        limit: the step time to beat, in a search for speed. Only layouts with room to spare then count as fitting.
+    """
+    margin = 1.0 if limit is None else SAFETY_MARGIN
+    is_pipeline = scenario.mesh.stages > 1 and limit is not None
+    estimate_memory = cache(partial(_estimate_memory, probe, simulators))
+    fitting: list[PassLayout] = []
+    too_slow: list[PassLayout] = []
+    for layout in layouts:
+        rivals = [*too_slow, *(one for one in fitting if one.sends_no_more(layout))]
+        mode = layout.checkpointing
+        if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
+            continue
+        if limit is not None and _has_too_many_activations(probe, layout):
+            continue
         with suppress(InputError):  # the workload or method does not support this layout
-            memory = _estimate_memory(probe, batching, simulators) if batching and limit > chosen else probe.memory
-            for index, mode in list(enumerate(CHECKPOINTING_MODES))[chosen:limit]:
-                if mode not in memory.moments:
-                    continue
-                settings = {**mesh, **batching, **({"activation_checkpointing": mode} if index > chosen else {})}
-                if not memory.fits(mode):
-                    yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
-                    continue
-                fit = _describe_plan(settings, plan(change_plan(scenario, settings), simulators))
+            changed, job, memory = estimate_memory(layout._replace(checkpointing=scenario.activation_checkpointing))
+            settings = {**mesh, **layout.describe(probe.scenario)}
+            if limit is not None and bound_step_seconds(changed, job, mode) >= limit:
+                too_slow.append(layout)
+            elif not has_room(memory, margin, mode):
+                yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
+            else:
+                fit = describe_fit(settings, plan(change_plan(scenario, settings), simulators))
                 yield fit
                 if fit.plan:
-                    fitting.append((index, reduces_each))
-                    break
+                    fitting.append(layout)
+                    limit = limit and min(limit, fit.plan.step_seconds)
+
+
+def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = None) -> bool:
+    """Return whether the device has ``margin`` times the reserved memory, or its size is unknown."""
+    return not memory.device or margin * memory.reserved(mode) <= memory.device
+
+
+def _has_too_many_activations(probe: MemoryProbe, layout: PassLayout) -> bool:
+    """Return whether a micro-batch is too large by its saved activations alone, which spares building its model."""
+    memory = probe.memory
+    ratio = layout.batch / get_pass_layout(probe.scenario).batch / probe.scenario.mesh.stages
+    saved = ratio * memory.peak(layout.checkpointing).activations
+    return SAFETY_MARGIN * (sum(memory.held.values()) + saved) > (memory.device or math.inf)
 
 
 def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:
@@ -168,21 +204,15 @@ def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:
     return changed if period == count_plan_steps(scenario) else override(changed, {"steps": period})
 
 
-def _list_batchings(scenario: Scenario) -> Iterator[dict[str, Any]]:
-    """Yield the ways to divide a worker's batch, from the largest micro-batch down, at least halving it each time."""
-    size = batch = given if isinstance(given := getattr(scenario.workload, "batch", 1), int) else 1
-    while size:
-        count = scenario.accumulate * batch // size
-        settings = {"workload.batch": size, "accumulate": count} if size < batch else {}
-        yield settings
-        # Otherwise FSDP keeps unsharded gradients until the last micro-batch.
-        if count > 1 and scenario.mesh.shards > 1 and scenario.accumulate_sync == "last":
-            yield {**settings, "accumulate_sync": "every"}
-        size = next((smaller for smaller in range(size // 2, 0, -1) if batch % smaller == 0), 0)
-
-
-def _estimate_memory(probe: _Probe, batching: dict[str, Any], simulators: SimulatorCache) -> PeakMemory:
-    scenario = override(probe.scenario, batching)
+def _estimate_memory(
+    probe: MemoryProbe, simulators: SimulatorCache, layout: PassLayout
+) -> tuple[Scenario, Job, PeakMemory]:
+    """Return the scenario of ``probe`` in another layout, with its job and memory, without another dry run."""
+    scenario = override(probe.scenario, layout.describe(probe.scenario))
     task = simulators.get_task(scenario)
+    examples = simulators.get_task(probe.scenario).counted[0] * probe.scenario.accumulate
+    if task.counted[0] * scenario.accumulate != examples:
+        raise InputError(f"workload.batch: got {layout.batch}, which the inputs ignore; expected the model's own batch")
     job = build_planned_job(scenario, task, network_built=True)
-    return estimate_job_memory(scenario, simulators.get_footprints(task), job, probe.held, probe.ops)[1]
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, probe.held, probe.ops)
+    return scenario, job, memory

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from itertools import pairwise
 from operator import attrgetter
@@ -16,10 +16,11 @@ from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.flow_solver import load_kernel_ahead
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
-from simdist.runs.estimate.candidates import BASELINE, Candidate, list_candidates
+from simdist.runs.estimate.candidates import BASELINE, BF16_LABEL, Candidate, list_candidates, select_precision
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.runs.estimate.layout_search import LayoutSearch
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
-from simdist.runs.estimate.memory_fit import MemoryFit, fit_memory, plan_in_memory
+from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.published_losses import PublishedLoss, find_published_loss
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
@@ -27,6 +28,7 @@ from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_
 from simdist.runs.estimate.step_range import could_tie
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
 from simdist.timing.shared_results import SharedResults
 
 DEFAULT_UTILIZATION = 0.8
@@ -66,7 +68,7 @@ class RankedMethod:
         curve: compute utilization by the rate of the slow links in bit/s.
         break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
             It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
-        fit: the result of the search for a layout that fits. ``plan`` uses that layout, if there is one.
+        fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
     """
 
     candidate: Candidate
@@ -79,7 +81,7 @@ class RankedMethod:
 
     @property
     def layout(self) -> dict[str, Any]:
-        """The overrides that make the method fit in memory; empty if it needs none, or none suffice."""
+        """The overrides of the chosen layout; empty if that is the scenario's own, or none fits in memory."""
         return self.fit.settings if self.fit and self.fit.plan else {}
 
     @property
@@ -150,7 +152,7 @@ class Ranking:
     @property
     def tied(self) -> tuple[RankedMethod, ...]:
         """The first method, and the others that fit and may be as fast within the ranges of their step times."""
-        leader, *others = self.methods
+        leader, *others = (method for method in self.methods if method.candidate.label != BF16_LABEL)
         return leader, *(one for one in others if one.plan.memory.fits() and could_tie(leader.plan, one.plan))
 
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
@@ -172,6 +174,7 @@ def rank_methods(
     utilization: float = DEFAULT_UTILIZATION,
     on_plan: Callable[[str, RunEstimate], None] | None = None,
     traces_curves: bool = False,
+    given: Collection[str] = (),
 ) -> Ranking:
     """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
 
@@ -179,18 +182,23 @@ def rank_methods(
         utilization: the target fraction of a step spent in forward and backward passes.
         on_plan: called with each method's label and estimate as soon as it is known.
         traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
+        given: the dotted keys that the user has set, which the choice of precision and layouts respects.
 
     Raises:
         InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
     """
     if not 0 < utilization < 1:
         raise InputError(f"--utilization: got {utilization!r}; expected a fraction between 0 and 1, such as 0.8")
-    base, simulators = vary_scenario(scenario, BASELINE), SimulatorCache()
+    precision = select_precision(scenario, given)
+    scenario = override(scenario, precision)
+    base = vary_scenario(scenario, BASELINE)
+    simulators = SimulatorCache()
+    planner = LayoutSearch(scenario, given, simulators).plan_shared
     started: list[tuple[Candidate, RunEstimate, MemoryFit, Callable[[], _Analysis]]] = []
     left_out: dict[str, str] = {}
 
     def start_analysis(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
-        estimate = fit.plan or estimate
+        candidate = replace(candidate, settings={**candidate.settings, **precision})
         if on_plan is not None:
             on_plan(candidate.label, estimate)
         load_kernel_ahead(_REPLAYS_PER_PLAN)
@@ -201,12 +209,13 @@ def rank_methods(
 
     plain = plan(base, simulators)
     first, *others = list_candidates(base, plain.global_batch)
-    baseline, scenarios = start_analysis(first, plain, fit_memory(plain, simulators)), {first.label: base}
+    baseline = start_analysis(first, *planner(base))
+    scenarios = {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                start_analysis(candidate, *plan_in_memory(varied, simulators))
+                start_analysis(candidate, *planner(varied))
                 scenarios[candidate.label] = varied
         except InputError as error:
             left_out[candidate.label] = str(error)
@@ -214,13 +223,13 @@ def rank_methods(
     alone = unhelpful = None
     try:
         if plain.bottleneck_bytes_per_step or base.network.has_own_links:
-            alone = plan_best_site(base, simulators)
+            alone = plan_best_site(base, simulators, planner)
     except InputError as error:
         left_out[ONE_SITE] = str(error)
     if alone is not None:
         start_analysis(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
     if fastest.memory.fits() and has_unequal_sites(base):
-        unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, simulators)
+        unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, planner)
     methods = []
     for candidate, estimate, fit, wait in started:
         target, curve, bottleneck = wait()
@@ -231,6 +240,16 @@ def rank_methods(
         methods = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in methods]
     ranked = sorted(methods, key=lambda method: _rank_plan(method.plan))
     return Ranking(scenario, tuple(ranked), baseline, utilization, left_out, alone.site if alone else None, unhelpful)
+
+
+def add_bf16_label(ranking: Ranking) -> Ranking:
+    """Return the ranking for programs, which repeats a bf16 baseline's row under :data:`BF16_LABEL`."""
+    methods = []
+    for method in ranking.methods:
+        methods.append(method)
+        if method.plan is ranking.baseline and method.plan.scenario.codecs["grads"] == "bf16":
+            methods.append(replace_lazily(method, candidate=replace(method.candidate, label=BF16_LABEL, study=None)))
+    return replace(ranking, methods=tuple(methods))
 
 
 def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from simdist.errors import InputError
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.estimate.batch_split import MAX_ACCUMULATE, keep_global_batch, list_worker_speeds
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, fit_memory, rank_fit
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache
+from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, plan_in_memory, rank_fit
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.one_site import list_sites, measure_site_speed, select_sites
 from simdist.runs.estimate.remedies import MIN_SPEEDUP
@@ -20,6 +22,8 @@ from simdist.scenario import Scenario
 
 #: Subsets of sites that are planned, at most.
 MAX_SUBSETS = 4
+#: Chooses a layout for a scenario, and returns the estimate in it, as :func:`plan_in_memory` does.
+Planner: TypeAlias = Callable[[Scenario], tuple[RunEstimate, MemoryFit]]
 
 
 class SitePlan(NamedTuple):
@@ -28,7 +32,7 @@ class SitePlan(NamedTuple):
     Attributes:
         site: the site's index.
         settings: the overrides that select the site.
-        plan: the estimate with these overrides, before those of ``fit``.
+        plan: the estimate with these overrides, and with those of ``fit`` if it fits.
     """
 
     site: int
@@ -49,7 +53,7 @@ class UnhelpfulSites(NamedTuple):
     speedup: float
 
 
-def plan_best_site(scenario: Scenario, simulators: SimulatorCache) -> SitePlan | None:
+def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Planner | None = None) -> SitePlan | None:
     """Plan a scenario on the site where it is fastest, among those where it fits in memory.
 
     Returns None if the cluster has no part without slow links, as in a fat tree, or is one site already.
@@ -63,27 +67,28 @@ def plan_best_site(scenario: Scenario, simulators: SimulatorCache) -> SitePlan |
     distinct: dict[tuple[float, int, object], int] = {}
     for index, site in enumerate(sites):
         distinct.setdefault((measure_site_speed(site, speeds), len(site), groups[site[0]] if groups else None), index)
+    planner = planner or partial(plan_in_memory, simulators=simulators)
     found, reached = list[SitePlan](), 0.0
     for (peak, *_), index in sorted(distinct.items(), key=lambda entry: -entry[0][0]):
         if peak <= reached:  # this site would be slower even at full utilization
             break
-        found.append(alone := _plan_site(scenario, sites, index, simulators))
+        found.append(alone := _plan_site(scenario, sites, index, planner))
         if alone.plan.bottleneck_bytes_per_step:
             return None
         reached = max(reached, peak * alone.fit.plan.utilisation if alone.fit.plan else 0.0)
     return min(found, key=lambda alone: rank_fit(alone.fit))
 
 
-def _plan_site(scenario: Scenario, sites: list[list[int]], index: int, simulators: SimulatorCache) -> SitePlan:
+def _plan_site(scenario: Scenario, sites: list[list[int]], index: int, planner: Planner) -> SitePlan:
     """Plan one site, accumulating toward the cluster's global batch unless memory makes a smaller one faster."""
     settings = keep_global_batch(scenario, _select(scenario, sites, [index]))
     most = min(settings["accumulate"], max(scenario.accumulate, MAX_ACCUMULATE))
     found = []
-    for count in dict.fromkeys((most, 1)):  # accumulation keeps unsharded gradients
+    for count in dict.fromkeys((most, 1)):  # accumulation keeps gradients beside the activations
         chosen = {**settings, "accumulate": count, "accumulate_sync": scenario.accumulate_sync if count > 1 else "last"}
-        estimate = plan(vary_scenario(scenario, chosen), simulators)
-        found.append(SitePlan(index, chosen, estimate, fit_memory(estimate, simulators)))
-        if estimate.memory.fits():
+        estimate, fit = planner(vary_scenario(scenario, chosen))
+        found.append(SitePlan(index, chosen, estimate, fit))
+        if fit.plan and not fit.settings.keys() & {"activation_checkpointing", "mesh.replicas"}:
             break
     return min(found, key=lambda alone: rank_fit(alone.fit))
 
@@ -117,7 +122,7 @@ def _list_strengths(scenario: Scenario) -> list[tuple[float, ...]]:
 
 
 def find_unhelpful_sites(
-    scenario: Scenario, fitted: RunEstimate, alone: SitePlan | None, simulators: SimulatorCache
+    scenario: Scenario, fitted: RunEstimate, alone: SitePlan | None, planner: Planner
 ) -> UnhelpfulSites | None:
     """Return the sites without which training is fastest, if it is then about as fast as on all of them, or faster.
 
@@ -138,7 +143,7 @@ def find_unhelpful_sites(
         with suppress(InputError), warnings.catch_warnings():  # the method may need more replicas
             warnings.simplefilter("ignore")
             settings = keep_global_batch(scenario, _select(scenario, sites, list(kept)), round_up=False)
-            fits[kept] = fit_memory(plan(change_plan(scenario, settings), simulators), simulators)
+            _, fits[kept] = planner(change_plan(scenario, settings))
     speedups = {kept: fitted.count_days(1) / fit.plan.count_days(1) for kept, fit in fits.items() if fit.plan}
     best = max(speedups, key=speedups.__getitem__, default=None)
     if best is None or speedups[best] * MIN_SPEEDUP <= 1:

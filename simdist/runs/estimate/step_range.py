@@ -94,7 +94,12 @@ def could_tie(leader: TimedEstimate, other: TimedEstimate) -> bool:
 
 def spans_servers(scenario: Scenario) -> bool:
     """Return whether a tensor-parallel group is larger than a server."""
-    return scenario.mesh.tensor > (getattr(scenario.network, "server_size", None) or 8)
+    return scenario.mesh.tensor > get_server_size(scenario)
+
+
+def get_server_size(scenario: Scenario) -> int:
+    """Return the GPUs of a server, or the usual 8 if the topology has no servers."""
+    return getattr(scenario.network, "server_size", None) or 8
 
 
 def count_critical_seconds(estimate: TimedEstimate) -> float:
