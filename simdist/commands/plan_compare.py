@@ -15,6 +15,7 @@ from simdist.commands.plan_summary import (
     LIMIT_LABELS,
     describe_batch_split,
     describe_bottleneck,
+    describe_factor_padding,
     describe_memory,
     describe_shortfall,
     describe_time,
@@ -138,7 +139,7 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
     from simdist.results.figures.utilization import plot_utilization
 
     scenario, network = ranking.scenario, ranking.scenario.network
-    methods = {one.candidate.label: one.settings for one in ranking.methods}
+    methods = {one.candidate.label: one.settings for one in add_bf16_label(ranking).methods}
     if OWN_METHOD in methods:
         methods[OWN_METHOD] |= {key: getattr(scenario, key) for key in BASELINE}
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
@@ -262,11 +263,13 @@ def _describe_layouts(ranking: Ranking) -> list[str]:
 
 
 def _describe_traffic(ranking: Ranking) -> list[str]:
-    """Return the line on the rows' precision, and those on the rows whose slow-link bytes grow with the batch."""
+    """Return the line on the rows' precision, and those on the rows whose slow-link bytes grow with the job."""
     codecs = ranking.scenario.codecs
     lines = [f"Before compression, all rows send {codecs['grads']} gradients and {codecs['factors']} factors (wire.*)."]
     if growing := [one.candidate.label for one in _list_fitting(ranking) if _crosses_per_micro_batch(one.plan)]:
         lines.append(f"Slow-link bytes grow with the batch, because each micro-batch crosses: {'; '.join(growing)}")
+    for method in _list_fitting(ranking):
+        lines += [f"{method.candidate.label}: {line}" for line in describe_factor_padding(method.plan)]
     return lines
 
 

@@ -23,6 +23,8 @@ from simdist.units import format_count, format_days, format_rate, format_size, f
 
 CONVERGENCE_NOTE = "A plan says nothing about convergence: a method that sends less may need more tokens."
 
+#: Less padding than this, relative to the parameters, is not reported.
+_MIN_PADDING = 0.05
 #: What each limit is called in a table.
 LIMIT_LABELS = {"window": "TCP window", "waiting": "idle workers"}
 #: What the transfers of each ledger purpose carry.
@@ -55,6 +57,7 @@ def summarize_plan(
         return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
     lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
     lines += describe_unfused_loss(plan)
+    lines += describe_factor_padding(plan)
     if remedy is not None:
         change = format_options(remedy.settings)
         if remedy.settings.keys() <= {"network.bandwidth", "network.upload"}:  # --set would contradict a --link
@@ -78,6 +81,17 @@ def describe_unfused_loss(plan: RunEstimate) -> list[str]:
     if not needed or not available or SAFETY_MARGIN * needed <= available or needed < 1.05 * plan.memory.reserved():
         return []
     return [f"This assumes a fused loss. With PyTorch's cross-entropy on fp32 logits, it needs {round_size(needed)}."]
+
+
+def describe_factor_padding(plan: RunEstimate) -> list[str]:
+    """Return a warning if the factors of many dummy matrices cross the slow links."""
+    held = plan.memory.held
+    if held.get("stack_padding", 0.0) <= _MIN_PADDING * held.get("parameters", 0.0):
+        return []
+    if not plan.bottleneck_bytes_per_step or ("optimizer", "replicas") not in plan.sent:
+        return []
+    owners = plan.scenario.mesh.shape.owners
+    return [f"Slow-link bytes grow with the GPUs: as in Dion's code, matrices are padded to batches of {owners}."]
 
 
 def describe_shortfall(plan: RunEstimate, fit: MemoryFit) -> list[str]:

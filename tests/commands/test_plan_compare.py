@@ -39,7 +39,7 @@ def compared(tmp_path_factory):
 @pytest.mark.slow
 def test_the_ranking_leads_with_the_fastest_method(compared):
     folder, output, methods = compared
-    derived = {"AdamW, pipeline", "AdamW, one site", LARGE_BATCH, "As configured"}
+    derived = {"AdamW, pipeline", "AdamW, one site", "AdamW, bf16 gradients", LARGE_BATCH, "As configured"}
     assert set(methods) == {one.label for one in CANDIDATES} | derived
     assert methods["As configured"]["schedule"] == "local_sgd"
     days = [method["days"] for method in methods.values()]
@@ -51,6 +51,7 @@ def test_the_ranking_leads_with_the_fastest_method(compared):
     assert (folder / "out" / "utilization.png").stat().st_size
     for method in methods.values():
         assert method["global_batch"] == 4 * 8192 * (32 if method["method"] == LARGE_BATCH else 1)
+        assert method["settings"]["wire.grads"] == "bf16"
         assert method["days"] == pytest.approx(1e9 / method["global_batch"] * method["step_seconds"] / 86400)
         assert method["break_even_token_factor"] * method["days"] == pytest.approx(methods["AdamW, one site"]["days"])
         curve = {point["bandwidth"]: point["utilization"] for point in method["curve"]}
@@ -64,11 +65,12 @@ def test_methods_quote_a_published_loss_or_are_listed_without_one(compared):
     assert quoted == {"Muon", "DiLoCo", "Streaming DiLoCo", "MuLoCo"}
     assert "MuLoCo: 3.222 vs. 3.158 at 150M parameters, 3B tokens, 16 replicas, every 30" in output
     unknown = next(line for line in output.splitlines() if "None known" in line).partition(": ")[2]
-    assert set(unknown.split("; ")) == set(methods) - quoted - {"AdamW", "AdamW, pipeline", "AdamW, one site"}
+    exact = {"AdamW", "AdamW, bf16 gradients", "AdamW, pipeline", "AdamW, one site"}
+    assert set(unknown.split("; ")) == set(methods) - quoted - exact
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("label", ["AdamW, bf16 gradients", "DiLoCo", "Streaming DiLoCo", "PowerSGD"])
+@pytest.mark.parametrize("label", ["AdamW", "DiLoCo", "Streaming DiLoCo", "PowerSGD"])
 def test_the_target_setting_is_the_least_aggressive_that_suffices(compared, label):
     method = compared[2][label]
     key, value = method["target"]["key"], method["target"]["value"]
@@ -145,7 +147,7 @@ def test_links_with_their_own_values_set_the_curve_and_the_study(topology, tmp_p
     assert result.exit_code == 0, result.output
     assert "Bottleneck: latency." in result.output
     assert result.stdout.startswith("Fastest: one site alone.")
-    alone, _, method = methods = json.loads(Path("out/plan.json").read_text())["methods"]
+    alone, _, method, _ = methods = json.loads(Path("out/plan.json").read_text())["methods"]
     assert (alone["workers"], method["method"]) == (1, "AdamW")
     again = json.loads(CliRunner().invoke(app, ["plan", "out", "--json"]).stdout)["plans"].values()
     assert [one["step_seconds"] for one in again] == [one["step_seconds"] for one in methods]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from analysis.fidelity.gpu_runs.accuracy import predict_runs, tabulate_errors, tabulate_factors
+from analysis.fidelity.gpu_runs.accuracy import predict_runs, tabulate_choices, tabulate_errors, tabulate_factors
 from analysis.fidelity.gpu_runs.fit import describe_constants, fit_constants, linearize
 from analysis.fidelity.gpu_runs.tables import read_runs
 from analysis.fidelity.published.__main__ import format_table
@@ -30,6 +30,8 @@ def main() -> None:
         predictions.to_csv(options.save, index=False)
     print(f"{predictions.id.nunique()} of {len(chosen)} runs were planned.")
     print(format_table((tabulate_factors if options.fit else tabulate_errors)(predictions)))
+    if not options.fit:
+        print(f"\n{format_table(tabulate_choices(predictions))}")
 
 
 if __name__ == "__main__":

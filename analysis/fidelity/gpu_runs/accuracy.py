@@ -11,6 +11,8 @@ from analysis.fidelity.gpu_runs.tables import GIB, SERVER_GPUS, build_scenario
 from simdist.errors import InputError
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
 from simdist.runs.estimate.measured_speed import calibrate_plan
+from simdist.runs.estimate.memory import SAFETY_MARGIN
+from simdist.runs.estimate.memory_fit import has_room
 from simdist.runs.estimate.step_range import count_critical_seconds
 from simdist.runs.measured_step import MeasuredStep
 
@@ -22,6 +24,8 @@ BOTH = "Software named, one step measured"
 _MODEL_AND_GPU = ["source", "device", "device_gb", "width", "precision"]
 #: The number of runs of each model that serve as the measurement in turn.
 MEASUREMENTS = 3
+#: A group needs this many layouts that ran for their order to be compared.
+MIN_LAYOUTS = 4
 
 
 def predict_runs(runs: pd.DataFrame) -> Iterator[dict[str, Any]]:
@@ -70,6 +74,10 @@ def _describe(run: Any, way: str, planned: RunEstimate) -> dict[str, Any]:
         "held_out": run.held_out,
         "wide": run.tp > SERVER_GPUS,
         "way": way,
+        "group": run.group,
+        "real_seconds": run.step_seconds,
+        "planned_seconds": planned.step_seconds,
+        "has_room": has_room(memory, SAFETY_MARGIN),
         "error": planned.step_seconds / run.step_seconds - 1,
         "in_range": float(low <= run.step_seconds <= high) if run.status == "ok" else None,
         "range_ratio": high / low,
@@ -100,6 +108,24 @@ def _summarize_memory(rows: pd.DataFrame, with_verdicts: bool) -> list[str]:
     errors = rows.memory_error.dropna().abs()
     verdicts = f"{rows.right_verdict.mean():.0%} of {len(rows)}" if with_verdicts else ""
     return [f"{errors.median():.1%} of {len(errors)}" if len(errors) else "", verdicts]
+
+
+def tabulate_choices(predictions: pd.DataFrame) -> Iterator[Sequence[str]]:
+    """Yield how default plans order each group's measured layouts, and what the first one with room in memory loses."""
+    yield "Group", "Layouts", "Rank correlation", "Slower than the fastest", "A faster choice ran out of memory"
+    results = []
+    for name, rows in predictions[(predictions.way == DEFAULTS) & ~predictions.wide].groupby("group"):
+        ordered = rows.sort_values(["has_room", "planned_seconds"], ascending=[False, True])
+        ran = ordered.dropna(subset="real_seconds")
+        if len(ran) >= MIN_LAYOUTS:
+            correlation = ran.planned_seconds.corr(ran.real_seconds, method="spearman")
+            regret = ran.real_seconds.iloc[0] / ran.real_seconds.min() - 1
+            results.append((correlation, regret))
+            has_failed = ordered.index[0] != ran.index[0]
+            yield str(name), str(len(ran)), f"{correlation:.2f}", f"{regret:.1%}", "yes" if has_failed else ""
+    if results:
+        correlation, regret = pd.DataFrame(results).median()
+        yield "Median", "", f"{correlation:.2f}", f"{regret:.1%}", ""
 
 
 def tabulate_factors(predictions: pd.DataFrame) -> Iterator[Sequence[str]]:

@@ -75,9 +75,9 @@ def test_a_ranking_recommends_only_what_fits(fits, monkeypatch, tmp_path, capsys
     memory = limit_memory(LONG | {"activation_checkpointing": "full"}) if fits else {"compute.memory": "100MB"}
     points = {"model": estimate(LONG | memory).scenario}
     rows = plan_compare.compare_command(points, None, None, tmp_path / "out", None)["methods"]
-    assert [row["memory_fit"]["fits"] for row in rows] == [fits] * 2
+    assert [row["memory_fit"]["fits"] for row in rows] == [fits] * 3
     output = capsys.readouterr().out
-    assert ("Fastest" in output, "To fit in memory" in output, "lacks" in output) == (fits, fits, not fits)
+    assert ("Fastest" in output, "layout that fits" in output, "lacks" in output) == (fits, fits, not fits)
 
 
 def test_a_method_keeps_its_style_whatever_its_rank():

@@ -68,8 +68,8 @@ def test_a_cluster_without_separate_sites_has_no_break_even(network):
 def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
     plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
     settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
-    alone = ranking.rank_methods(build_scenario(settings)).one_site
-    assert alone.layout == {"accumulate_sync": "every"}
+    alone = ranking.rank_methods(build_scenario(settings), given=["mesh.tensor", "wire"]).one_site
+    assert alone.layout == {"accumulate_sync": "shards"}
     assert alone.plan.count_days(1e9) < plain.count_days(1e9)
 
 
@@ -77,7 +77,7 @@ def test_a_site_that_is_too_small_is_reported_and_does_not_win(tmp_path, capsys)
     sharded = {"mesh.replicas": 1, "mesh.shards": 4}
     memory = int(simdist.plan(build_scenario(sharded)).memory.reserved()) + 1
     scenario = build_scenario(sharded | {"compute.memory": memory})
-    rows = compare_command({"model": scenario}, None, None, tmp_path / "out", None)["methods"]
+    rows = compare_command({"model": scenario}, None, None, tmp_path, None, given=["mesh.tensor", "wire"])["methods"]
     assert [(row["workers"], row["break_even_token_factor"]) for row in rows] == [(4, None), (2, None)]
     assert "does not fit one site" in capsys.readouterr().out
 
