@@ -88,7 +88,7 @@ def test_inherited_setting_is_described_once_and_keeps_each_default():
 @pytest.mark.parametrize(
     ("kind", "key", "rejected", "accepted", "partner"),
     [
-        (OPTIMIZER, "optimizer", "muon", "adamw", "`mesh.tensor`"),
+        (OPTIMIZER, "optimizer", "muon_bp", "muon", "`mesh.tensor`"),
         (OPTIMIZER, "optimizer", "sam", "sgd", "`dfedsam`"),
         (COMPRESSION, "compression.replicas", "ef21", "error_feedback", "`noloco`"),
         (ATTACK, "attack", "a_little", "sign_flip", "`async_server`"),

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
 from simdist.optimizers.stack import Stack as Stack
+from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import MeshShape, Worker, together
 from simdist.program.state_layout import StateLayout
 from simdist.program.state_serialization import iter_tensors
@@ -154,6 +155,11 @@ class Rule(Settings, ABC):
         An elementwise optimizer then sees that dimension first, and a matrix optimizer sees matrices sharded by rows.
         """
         return self.elementwise or (self.by_matrix and dim == len(shape) - 2)
+
+    @property
+    def _tensor_form(self) -> TensorForm | None:
+        """How plans update tensor-parallel slices. None leaves them as they are, which must then be elementwise."""
+        return None
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         """Return whether the optimizer synchronizes replicas itself, e.g. by exchanging low-rank factors.

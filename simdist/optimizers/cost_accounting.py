@@ -93,7 +93,12 @@ async def apply_update(
             :func:`simdist.program.purity_checks.check_purity`).
     """
     new, new_state = x, None
-    if donation is not None:
+    if a._slices is not None and a._slices.form == "owners":
+        tensor = a._placement.make_tensor_axis(worker)
+        await a._slices.exchange(tensor, x, "momentum")
+        new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker.within("shards"))
+        await a._slices.exchange(tensor, x, "update")
+    elif donation is not None:
         used, donation.used = donation.used, True  # set first, in case of an interrupt
         new_state = await a.rule.update_in_place(a.stack, x, grad, state, lr, worker)
         donation.used = used or new_state is not None

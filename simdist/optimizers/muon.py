@@ -24,6 +24,7 @@ from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.matrix_gather import Form, FullMatrixMixin, assemble_matrices, scatter_results, select_owned
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import Scale, SpectralOptimizer, update_scale
+from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Worker
 from simdist.settings import IterationCount
 
@@ -152,6 +153,10 @@ class Muon(MuonBase):
                 f"got optimizer.returns params on {mesh.shards} shards; expected an unsharded mesh (DDP), where each "
                 "owner holds the full parameter. Set optimizer.returns: updates"
             )
+
+    @property
+    def _tensor_form(self) -> TensorForm | None:
+        return "owners"
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> MuonState:
         return MuonState(torch.zeros_like(x))

@@ -26,6 +26,7 @@ from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.muon import MuonBase
 from simdist.optimizers.row_norms import EPS, frobenius_norms, normalize_rows
 from simdist.optimizers.spectral import update_scale
+from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Worker
 
 
@@ -75,6 +76,10 @@ class NorMuon(MuonBase):
                 "rescale=exact or variant=code"
             )
         return self
+
+    @property
+    def _tensor_form(self) -> TensorForm | None:
+        return "owners"
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NorMuonState:
         return NorMuonState(torch.zeros_like(x), torch.zeros_like(x[..., :1]))

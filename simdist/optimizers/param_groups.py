@@ -13,7 +13,9 @@ from torch import Tensor
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.base import MeshShape, Rule, Stack
+from simdist.optimizers.tensor_slices import TensorSlices
 from simdist.program import Worker
+from simdist.program.placement import UNSPLIT, Placement
 from simdist.program.state_serialization import DynamicState
 
 
@@ -46,6 +48,8 @@ class Assignment:
             dimensions that is sharded along its first.
         by_rows: whether each parameter is a batch of matrices that are sharded by rows, so that its shard is ``[rows,
             *batch, columns]``.
+        _placement: how tensor and expert parallelism divide each parameter.
+        _slices: the tensor-parallel slices, if the stack has another layout than they do.
     """
 
     parameters: tuple[str, ...]
@@ -54,14 +58,19 @@ class Assignment:
     rule: Rule
     whole: bool = False
     by_rows: bool = False
+    _placement: Placement = UNSPLIT
+    _slices: TensorSlices | None = None
 
     def worker(self, worker: Worker) -> Worker:
         """Return the worker handle for the optimizer; if ``whole`` is set, it presents the matrices as unsharded."""
+        worker = self._placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
         """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
         values, dim = [local[name] for name in self.parameters], -len(self.stack.shape) - 1
+        if self._slices is not None:  # only in plans, which need no values
+            return values[0].new_empty(self.stack.count, self.stack.rows, self.stack.shape[1] // self.stack._slices)
         if self.whole:
             stacked = torch.cat([x.flatten(-len(self.shape), -3) for x in values], dim)
         elif self.by_rows:
@@ -74,6 +83,8 @@ class Assignment:
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
         """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""
+        if self._slices is not None:
+            return dict.fromkeys(self.parameters, x.new_empty(self._slices.shard_shape))
         dim = -len(self.stack.shape) - 1
         if not (self.whole or self.by_rows):
             return {name: x.select(dim, i) for i, name in enumerate(self.parameters)}
@@ -150,23 +161,30 @@ def stacks(
     Raises:
         InputError: if the optimizer does not support a parameter's shape.
     """
-    groups: dict[tuple[Rule, tuple[int, ...], float, bool, int], list[str]] = {}
+    groups: dict[tuple[Rule, tuple[int, ...], float, bool, int, Placement], list[str]] = {}
     for parameter in parameters:
-        shape = tuple(parameter.shape)
+        placement = getattr(parameter, "_placement", UNSPLIT)
+        shape = placement.join_slices(parameter.shape)
         chosen = rule.rule_for(parameter.role).suited(shape)
-        check_parameter(chosen, shape, parameter.name, mesh)
+        check_parameter(chosen, shape, parameter.name, placement.restrict_mesh(mesh))
         dim = shard_dims.get(parameter.name, 0) if shard_dims else 0
         if dim and chosen.by_matrix:
-            chosen.check(shape[-2:], parameter.name, mesh)
+            chosen.check(shape[-2:], parameter.name, placement.restrict_mesh(mesh))
         override = decay_of(parameter.name)
         hidden = parameter.role == "matrix"
         decay = override if override is not None else chosen.matrix_decay if hidden else 0.0
-        groups.setdefault((chosen, shape, decay, hidden, dim), []).append(parameter.name)
-    return tuple(
-        _assignment(chosen, tuple(batch), shape, decay, mesh, skips, dim)
-        for (chosen, shape, decay, _, dim), names in groups.items()
-        for batch in (_batches(names, shape, mesh, dim) if batched and chosen.by_matrix else [names])
-    )
+        if placement.tensor > 1 and chosen._tensor_form is None:
+            placement = Placement(experts=placement.experts)
+        groups.setdefault((chosen, tuple(parameter.shape), decay, hidden, dim, placement), []).append(parameter.name)
+    assignments = []
+    for (chosen, shape, decay, _, dim, placement), names in groups.items():
+        own = placement.restrict_mesh(mesh)
+        size = _count_batch(chosen, shape, own, dim, placement) if batched and chosen.by_matrix else len(names)
+        for first in range(0, len(names), size):
+            a = _assignment(chosen, tuple(names[first : first + size]), shape, decay, own, skips, dim)
+            a = replace(a, _placement=placement)
+            assignments.append(_assign_slices(a, placement.join_slices(shape), own, dim) if placement.tensor > 1 else a)
+    return tuple(assignments)
 
 
 def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
@@ -174,15 +192,17 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
     return (shape[dim], *shape[:dim], *shape[dim + 1 :])
 
 
-def _batches(names: Sequence[str], shape: tuple[int, ...], mesh: MeshShape, dim: int) -> list[Sequence[str]]:
-    """Split parameters into batches that give each worker one whole matrix, with at least one parameter per batch."""
+def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
+    """Return the number of parameters, at least one, in a batch that gives each owner one whole matrix."""
+    if placement.tensor > 1:
+        return placement.tensor * (mesh.shards if rule._tensor_form == "owners" and len(shape) == 2 else 1)
     size = mesh.owners
     if dim:
         size = max(1, size // prod(shape[:-2]))
     elif len(shape) > 2:
         # Each shard holds full matrices, which are divided among the replicas.
         size = max(1, mesh.replicas // (-(-shape[0] // mesh.shards) * prod(shape[1:-2])))
-    return [names[first : first + size] for first in range(0, len(names), size)]
+    return size
 
 
 def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
@@ -222,6 +242,24 @@ def _assignment(
     labels = tuple(f"{name}[{i}]" for name, i in entries)
     stack = Stack(labels, shape[-2:], shape[-2], count, unsharded, decay, tuple(keys), "+".join(names), skips)
     return Assignment(names, shape, stack, rule, whole=True)
+
+
+def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
+    """Replace the stack of tensor-parallel slices in ``a`` by one of whole matrices, from parameters of ``shape``."""
+    form = a.rule._tensor_form
+    assert form is not None
+    size = a._placement.tensor
+    if form == "owners":
+        # Owners in other replicas would send their results over the slower links.
+        within = MeshShape(1, mesh.shards)
+        stack = _assignment(a.rule, a.parameters[::size], shape, a.stack.decay, within, a.stack.skips, dim).stack
+    else:
+        m, n = shape[-2:] if a._placement.tensor_dim == -1 else reversed(shape[-2:])
+        count = _padded(len(a.stack.names), size)
+        stack = Stack.of(a.stack.names, (m, n), -(-m // a.stack.mesh.shards), count, a.stack.mesh, a.stack.decay)
+        stack = replace(stack, keys=stack.keys * (mesh.shards if a.whole else 1), _slices=size)
+    slices = TensorSlices(form, (-(-a.shape[0] // mesh.shards), *a.shape[1:]), len(a.parameters))
+    return replace(a, stack=replace(stack, title="+".join(a.parameters)), _slices=slices)
 
 
 def _padded(count: int, multiple: int) -> int:

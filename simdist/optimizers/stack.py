@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -28,6 +28,7 @@ class Stack:
         title: label for the ``tensor`` column of the ledger (the log of bytes sent).
         skips: whether individual parameters can skip steps and so need their own step counts (:meth:`counter`).
         turned: whether this stack describes transposed matrices (:meth:`transposed`).
+        _slices: number of tensor-parallel workers that divide the columns.
     """
 
     names: tuple[str, ...]
@@ -40,6 +41,7 @@ class Stack:
     title: str
     skips: bool = False
     turned: bool = False
+    _slices: int = field(default=1, repr=False)
 
     @classmethod
     def of(
@@ -58,7 +60,7 @@ class Stack:
     @property
     def local_numel(self) -> int:
         """Number of elements of the stack on one worker, including padding rows and all-zero dummy entries."""
-        return self.count * self.rows * math.prod(self.shape[1:])
+        return self.count * self.rows * math.prod(self.shape[1:]) // self._slices
 
     def counter(self, x: Tensor) -> Tensor:
         """Return a zero step counter: a scalar, or one per stacked parameter if parameters can skip steps.

@@ -61,8 +61,12 @@ def _describe_buffers(scenario: Any, job: Job) -> str:
     return f"whose buffer {min(buffers)!r} changes during training" if (buffers := job.task.buffers()) else ""
 
 
-def _has_matrix_outer(scenario: Any, job: Job) -> bool:
-    return job.rule.elementwise and not scenario.schedule.averages("replicas", job).rule.elementwise
+def _updates_slices(rule: Any) -> bool:
+    return rule.elementwise or rule._tensor_form is not None
+
+
+def _has_unsliced_outer(scenario: Any, job: Job) -> bool:
+    return _updates_slices(job.rule) and not _updates_slices(scenario.schedule.averages("replicas", job).rule)
 
 
 _OUTER, _COMPRESSION = "schedule.outer schedule.diloco.outer schedule.server", "compression.replicas compression.shards"
@@ -102,8 +106,11 @@ FEATURES = {
     "stateful_server": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
     "no_betas": _optimizer("without betas", lambda x: getattr(x.unwrap(), "betas", None) is None),
     "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
+    "unsliced_optimizer": _optimizer("without a tensor-parallel form", lambda x: not _updates_slices(x.unwrap())),
     "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
-    "sliced_outer": Feature("mesh.tensor", "with an outer optimizer that is not elementwise", in_job=_has_matrix_outer),
+    "sliced_outer": Feature(
+        "mesh.tensor", "with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
+    ),
     "checkpoint.every": Feature("checkpoint.every", in_job=lambda *_: True),
     "buffers": Feature("workload", "with changing buffers, as in batch norm", in_job=_describe_buffers),
     "early_clipping": Feature(
@@ -136,7 +143,7 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("unequal_lockstep",): "a variable-length codec's payloads differ between process groups or stacked workers",
     ("by_unit", "whole"): "the aggregator needs the gradients of all units at once",
     ("by_unit", "early_clipping"): "a replica's whole gradient must be clipped before any of it is averaged",
-    ("tensor", "matrix_optimizer"): "the update needs whole matrices, and a worker has only slices",
+    ("tensor", "unsliced_optimizer"): "only elementwise optimizers, Muon, NorMuon, Dion and Orth-Dion update slices",
     ("sliced_outer",): "the update of schedule.outer needs whole matrices, and a worker has only slices",
 }
 #: Settings that must be null once a key changes.

@@ -323,4 +323,5 @@ def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     mesh, rule = scenario.mesh.shape.per_stage, scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:
-            check_parameter(rule, param.shape, param.name, mesh)
+            placement = param._placement
+            check_parameter(rule, placement.join_slices(param.shape), param.name, placement.restrict_mesh(mesh))

@@ -99,7 +99,11 @@ class TensorParallelDecoder(BaseDecoderTask):
                 "tensor-parallel layout; expected 1, or a dense decoder"
             )
         dim = _SPLIT_DIMS[layer]
-        return replace(spec, shape=tuple(-(-n // self._size) if i == dim else n for i, n in enumerate(spec.shape)))
+        if dim is None or dim >= len(spec.shape):
+            return spec
+        dim -= min(len(spec.shape), 2)  # from the end, because a stack of experts has a further dimension
+        shape = tuple(-(-n // self._size) if i == dim else n for i, n in enumerate(spec.shape, -len(spec.shape)))
+        return replace(spec, shape=shape, _placement=spec._placement._replace(tensor=self._size, tensor_dim=dim))
 
     def _describe_split(self) -> TensorSplit:
         tokens, sequence_parallel = self.samples_per_step, self._stream_parts > 1

@@ -24,6 +24,7 @@ from simdist.errors import InputError
 from simdist.pass_operators import PassOperators
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
+from simdist.program.placement import UNSPLIT, Placement
 from simdist.registry import Registry
 from simdist.settings import Settings
 from simdist.workloads.residual_stream import ResidualStream
@@ -55,6 +56,7 @@ class ParamSpec:
         reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
             not change.
         always: False if some batches produce no gradient for the parameter.
+        _placement: How ``mesh.tensor`` and ``mesh.experts`` divide it, in which case ``shape`` is that of one part.
     """
 
     name: str
@@ -63,6 +65,7 @@ class ParamSpec:
     trained: bool = True
     reached: bool = True
     always: bool = True
+    _placement: Placement = field(default=UNSPLIT, repr=False)
 
     @property
     def moves(self) -> bool:

@@ -72,8 +72,9 @@ EXAMPLES = {
     "stateful_server": {"schedule.server": ADAMW},
     "no_betas": {"optimizer": MUON, "schedule.stage_momentum": 0.99},
     "matrix_optimizer": {"optimizer": MUON},
+    "unsliced_optimizer": {"optimizer": {**MUON, "name": "muon_bp"}},
     "tensor": TENSOR,
-    "sliced_outer": {**TENSOR, "schedule": {"name": "diloco", "outer": MUON}},
+    "sliced_outer": {**TENSOR, "schedule": {"name": "diloco", "outer": {**MUON, "name": "muon_bp"}}},
     "buffers": {
         "workload": {
             "name": "module",

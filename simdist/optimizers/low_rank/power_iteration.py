@@ -50,19 +50,16 @@ from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
-from simdist.optimizers.low_rank.right_factor import (
-    RIGHT_FACTORS,
-    ExactFactorMethod,
-    FactorContext,
-    FactorResult,
-)
+from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
+from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
@@ -157,6 +154,13 @@ class LowRankOptimizer(SpectralOptimizer):
     def step_pattern(self) -> StepPattern:
         return StepPattern(self.average_buffers_every or 1, self.cqr_warmup if self.left_factor == "cqr" else 0)
 
+    @property
+    def _tensor_form(self) -> TensorForm | None:
+        return None if self._has_step_hooks() else tensor_parallel.select_form(self.plan().right)
+
+    def _has_step_hooks(self) -> bool:
+        return any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in _STEP_HOOKS)
+
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
         ranks = {"rank", "rank_fraction"}
@@ -209,7 +213,7 @@ class LowRankOptimizer(SpectralOptimizer):
         """Return whether to step on the transposed matrices, as ``left_side`` can require on an unsharded mesh."""
         m, n = stack.shape
         rows = {"columns": False, "rows": True, "longer": m >= n, "shorter": m <= n}
-        return stack.mesh.shards == 1 and rows[self.left_side]
+        return stack.mesh.shards * stack._slices == 1 and rows[self.left_side]
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> Any:
         if self._needs_transpose(stack):
@@ -225,7 +229,7 @@ class LowRankOptimizer(SpectralOptimizer):
         whole = pad(whole, (0, 0, 0, stack.mesh.shards * stack.rows - m))
         step = torch.zeros((), dtype=torch.float64)
         dtype = torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
-        basis = worker.mesh.shards.share(whole, dim=-2)
+        basis = worker.mesh.shards.share(whole, dim=-2)[..., :: stack._slices]
         buffer = skip_padding(partial(torch.zeros_like, dtype=dtype), len(stack.names), [x])
         return LowRankState(buffer, basis.to(dtype), step)
 
@@ -292,9 +296,8 @@ class LowRankOptimizer(SpectralOptimizer):
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> Any:
-        hooked = any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in _STEP_HOOKS)
         # Diagnostics read M after the step, and replicas share an averaged residual.
-        if hooked or worker.measures or self.average_buffers_every or self._needs_transpose(stack):
+        if self._has_step_hooks() or worker.measures or self.average_buffers_every or self._needs_transpose(stack):
             return None
         if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in (x, grad, state.buffer)):
             return None
@@ -307,6 +310,8 @@ class LowRankOptimizer(SpectralOptimizer):
 
         The comments number the steps as in the module docstring.
         """
+        if stack._slices > 1:
+            return x, await tensor_parallel.simulate_step(self, stack, x, state, worker)
         stored_dtypes = state.buffer.dtype, state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
         # Step 1: M = G + R.

@@ -1,0 +1,90 @@
+"""The collectives and costs of Dion's power iteration under FSDP with tensor parallelism (arXiv 2504.05295), for plans.
+
+A worker has an ``m/F x n/T`` block of each matrix and an ``m/F x r/T`` block of the basis V, for F shards and T slices.
+In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends these elements per matrix:
+
+- Shards: sum P, ``2 ring(F) n/T r``, plus the right factor's communication.
+- Tensor: all-gather V and sum W, ``3 ring(T) m/F r``. Orthonormalizing P adds ``ring(T) (k + 3 r) r`` for ``rcqr`` with
+  a sketch of k rows, ``2 ring(T) r^2`` for ``cqr``, and ``2 ring(T) n/T r`` for ``householder``.
+- R replicas that exchange factors: ``2 ring(R) (m + n) r / (F T)``, because they average between the two halves of each
+  sum. microsoft/dion averages the finished sums, which takes ``2 ring(R) (m/F + n/T) r``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from simdist.exchange.partial_sums import average_partial_sums
+from simdist.linalg.costs import matmul_cost
+from simdist.linalg.sketched_qr import sketch_rows
+from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.left_factor import left_factor_cost
+from simdist.optimizers.low_rank.right_factor import (
+    RIGHT_FACTORS,
+    ExactFactorMethod,
+    FactorContext,
+    RightFactorSettings,
+)
+from simdist.optimizers.low_rank.sharded_qr import StackLayout, to_statistic_dtype
+from simdist.optimizers.stack import Stack
+from simdist.optimizers.tensor_slices import TensorForm
+from simdist.program import Axis, Worker
+
+if TYPE_CHECKING:
+    from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+
+
+def select_form(choice: RightFactorSettings) -> TensorForm:
+    """Return ``factors``, unless the right factor needs the whole momentum."""
+    return "owners" if isinstance(RIGHT_FACTORS[choice.right_factor], ExactFactorMethod) else "factors"
+
+
+async def simulate_step(rule: LowRankOptimizer, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Any:
+    """Issue the requests of one step on the meta tensor ``x`` [matrices, m/F, n/T], and return the next state."""
+    tensor = Axis.from_rank("tensor", stack._slices, 0, worker.mesh.workers.label)
+    replicas = (worker if rule.syncs_replicas(stack.shape, stack.mesh) else worker.within("shards")).mesh.replicas
+    rank = rule.low_rank(stack.shape)
+    matmul = matmul_cost(stack.rows, rank, x.shape[-1], stack.count)
+    dtype = rule.multiplies_in(x)
+    step = int(state.step)
+
+    basis = (await tensor.all_gather(state.basis.to(x.dtype), -1, part="V"))[..., :rank]
+    await record_compute(worker, "P", dtype, matmul)
+    p = await average_partial_sums(x.mT @ basis, 3, [worker.mesh.shards], replicas, "P")
+    # Dividing the tall products by rows costs as much as dividing them by matrices.
+    cost = left_factor_cost(stack.shape[1], rank, rule.left_factor, step, rule.cqr_warmup, stack.count // tensor.size)
+    await record_compute(worker, "orth", x.dtype, *cost)
+    await _simulate_left_factor(rule, p, step, tensor)
+    await record_compute(worker, "W", dtype, matmul)
+    w = await average_partial_sums(x @ p, 3, [tensor], replicas, "W")
+
+    choice = rule.plan().right
+    if choice.orthonormalization == "all_to_all":  # each shard must own equally many matrices
+        w = basis = w.new_empty(len(w) + -len(w) % stack.mesh.shards, stack.rows, rank)
+    context = FactorContext(choice, StackLayout(stack.shape[0], stack.shape[1], len(w), worker))
+    right = RIGHT_FACTORS[choice.right_factor]
+    await record_compute(worker, "right factor", x.dtype, *right.cost(stack.rows, rank, context))
+    await right.apply(w, basis, context)
+    # The elementwise update counts the memory traffic of these two.
+    await record_compute(worker, "factors", dtype, *[replace(matmul, numbers=0.0)] * 2)
+    if rule._should_average_buffers(stack, step + 1):
+        await replicas.mean(x, part="buffer")
+    return state._replace(step=state.step + 1)
+
+
+async def _simulate_left_factor(rule: LowRankOptimizer, p: Tensor, step: int, tensor: Axis) -> None:
+    """Issue the collectives that orthonormalize ``p`` [matrices, n/T, r]. Each small factorization has one owner."""
+    count, rows, rank = p.shape
+    if rule.left_factor == "householder" or rows * tensor.size <= rank:
+        owned = await tensor.all_to_all(p, split_dim=-3, concat_dim=-2, part="P")
+        await tensor.all_to_all(owned, split_dim=-2, concat_dim=-3, part="P")
+        return
+    sketches = rule.left_factor == "rcqr" or step < rule.cqr_warmup
+    heights = {"sketch": sketch_rows(rank), "gram": rank} if sketches else {"gram": rank}
+    for part, height in heights.items():
+        terms = to_statistic_dtype(p.new_empty(count, height, rank), like=p)
+        owned = await tensor.reduce_scatter(terms, -3, part=part, wire="statistics")
+        await tensor.all_gather(owned[..., :rank, :], -3, part=part, wire="statistics")
