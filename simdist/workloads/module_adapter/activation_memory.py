@@ -17,7 +17,7 @@ from simdist.program.state_serialization import count_bytes
 from simdist.workloads.activation_memory import LiveMemoryTracker, with_checkpointing, with_fused_kernels
 from simdist.workloads.flops import as_written, storage_of, tensors_in
 from simdist.workloads.module_adapter.execution_order import segment_indices
-from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
+from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.unit_tracker import ROOT, UnitTracker
 from simdist.workloads.workload import Footprint
 
@@ -48,7 +48,7 @@ def module_footprints(
             _checkpointed(module, units, checkpointing),
             as_written(),
             MetaShapeMode(),
-            grouped_mm_in_any_dtype(device),
+            support_meta_device(device),
         ):
             first, *others = _measure_footprints(module, units, stretches, with_fused_kernels(run))
     except Exception:  # a module that reads tensor values may raise anything

@@ -21,8 +21,8 @@ from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
-from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.layout import ParamLayout, RoleSetting, param_specs, unit_names
+from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.module_stages import ModuleStage
 from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_parameters
 from simdist.workloads.module_adapter.stage_probe import probe_stages
@@ -71,7 +71,7 @@ class ModuleShapes(Workload):
             with device:
                 example = self._example(module)
             inputs = tuple(_on_meta(x, dtype) for x in (example if isinstance(example, tuple | list) else (example,)))
-            with grouped_mm_in_any_dtype(device):
+            with support_meta_device(device):
                 return ModuleShapesTask(self, move_and_cast(module, dtype, device), inputs, loan)
 
     def _example(self, module: nn.Module) -> Any:
@@ -145,7 +145,7 @@ class ModuleShapesTask(Task):
             raise InputError(f"a module given only by its factory has no loss; {_TRAIN_HINT}")
 
         self._loan.activate()
-        with grouped_mm_in_any_dtype(torch.device("meta")):
+        with support_meta_device(torch.device("meta")):
             _, contents = probe_stages(self, self._module, self._layout, starts, [lambda: nullcontext(self._run)])
         return [ModuleStage(own, refuse_to_run) for own in contents]
 

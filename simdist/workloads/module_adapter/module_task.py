@@ -23,10 +23,10 @@ from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from simdist.workloads.module_adapter.forward_call import LossCaller
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
-from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 from simdist.workloads.module_adapter.hidden_state import StateSnapshot
 from simdist.workloads.module_adapter.initial_values import InitialValues
 from simdist.workloads.module_adapter.layout import ParamLayout, param_specs, unit_names
+from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.module_adapter.metrics import Prediction, ValidationMetrics, select_logits
 from simdist.workloads.module_adapter.module_stages import SplitModule
 from simdist.workloads.module_adapter.norm_layers import replace_running_statistics
@@ -135,7 +135,7 @@ class ModuleTask(Task):
             copy_losses = [partial(loss_of_copy, slot, batch) for slot, batch in enumerate(batches)]
             on_module = partial(measure_units, module, losses, self._layout.module_params, specs, names)
             # Seed the RNGs for any random numbers that the backward pass draws.
-            with seed_global_rngs(f"{seed}/units"), grouped_mm_in_any_dtype(self._device), torch.enable_grad():
+            with seed_global_rngs(f"{seed}/units"), support_meta_device(self._device), torch.enable_grad():
                 return on_module() if shapes is None else shapes.measure_units(copy_losses, specs, names, on_module)
 
         costs = ShapeCosts(data, measure, trial.batches, on_shapes=shapes is not None, joins=self.joins)
@@ -219,7 +219,7 @@ class ModuleTask(Task):
     def around(self, draw: RngKey, *, watched: bool = False) -> Iterator[RngUsage]:
         self._loan.activate()
         key = f"{self._seed}/module/{draw.step}/{draw.slot}"
-        with seed_global_rngs(key, watched=watched) as drawing, grouped_mm_in_any_dtype(self._device):
+        with seed_global_rngs(key, watched=watched) as drawing, support_meta_device(self._device):
             yield drawing
 
     def loss(self, params: dict[str, Tensor], batch: Any) -> Tensor:
@@ -344,7 +344,7 @@ class ModuleTask(Task):
                 outputs.append(output)
             return output
 
-        with grouped_mm_in_any_dtype(self._device):
+        with support_meta_device(self._device):
             return self._loss_caller.loss(call_module, tree_map(prepare_input, data))
 
     def _cast_output(self, output: Any) -> Any:

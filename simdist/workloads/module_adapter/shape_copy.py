@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 from simdist.program.meta_shape_cache import MetaShapeMode
 from simdist.workloads.module_adapter.fsdp_units import MeasuredUnits, measure_units
-from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
+from simdist.workloads.module_adapter.meta_support import support_meta_device
 from simdist.workloads.workload import ParamSpec
 
 
@@ -62,7 +62,7 @@ class ShapeCopy(NamedTuple):
 def trace_shapes() -> Iterator[None]:
     """Provide the meta kernels and the cache for forward and backward passes on the meta device."""
     cached = any(isinstance(mode, MetaShapeMode) for mode in _get_current_dispatch_mode_stack())
-    with nullcontext() if cached else MetaShapeMode(), grouped_mm_in_any_dtype(torch.device("meta")):
+    with nullcontext() if cached else MetaShapeMode(), support_meta_device(torch.device("meta")):
         yield
 
 
