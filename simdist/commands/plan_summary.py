@@ -34,6 +34,8 @@ _PAYLOADS = {
     "outer_push": "uploaded changes",
     "param_pull": "downloads",
     "activation_grads": "activation gradients",
+    "expert_forward": "routed tokens",
+    "expert_backward": "routed token gradients",
     "tied_sync": "tied weights",
 }
 

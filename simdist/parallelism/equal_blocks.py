@@ -61,4 +61,4 @@ async def share_requests(
 
 def _describe_pieces(worker: Worker, pieces: Sequence[Piece]) -> Hashable:
     axes = worker.mesh.replicas, worker.mesh.shards, worker.mesh.workers
-    return *[(axis.name, axis.size) for axis in axes], *[(piece.shape, piece.rows, piece.dim) for piece in pieces]
+    return *[(axis.name, axis.size) for axis in axes], *[(p.shape, p.rows, p.dim, p._placement) for p in pieces]

@@ -73,9 +73,10 @@ class Reduction:
     def compressed(self, axis: str, piece: Piece) -> bool:
         """Return whether the gradient of ``piece`` is compressed on ``axis``."""
         method = self.chosen.on(axis)
-        if method is None or self.layout.mesh.size(axis) == 1 or not (piece.trained and piece.reached):
+        mesh = piece._placement.restrict_mesh(self.layout.mesh)
+        if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
-        rows = piece.rows * (self.layout.mesh.shards if axis == "shards" else 1)
+        rows = piece.rows * (mesh.shards if axis == "shards" else 1)
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
     def init(self, worker: Worker, like: Values) -> CompressionStates:
@@ -227,7 +228,7 @@ class Reduction:
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
         """Split a materialized flat buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
-        chunks = flat.unflatten(-1, (self.layout.mesh.shards, -1)).split([p.size for p in buffer], -1)
+        chunks = flat.unflatten(-1, (buffer[0]._count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
     async def _compress(
@@ -273,10 +274,11 @@ class Reduction:
 
     def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
         """Return a ``[shards, rows]`` mask of the non-padding rows, or None if there is no padding."""
-        if piece.rows * self.layout.mesh.shards == piece.shape[0]:
+        shards = piece._count_shards(self.layout.mesh)
+        if piece.rows * shards == piece.shape[0]:
             return None
-        rows = torch.arange(self.layout.mesh.shards * piece.rows, device=like.device)
-        real: Tensor = (rows < piece.shape[0]).unflatten(0, (self.layout.mesh.shards, piece.rows))
+        rows = torch.arange(shards * piece.rows, device=like.device)
+        real: Tensor = (rows < piece.shape[0]).unflatten(0, (shards, piece.rows))
         return real
 
     def _without_padding(self, piece: Piece, mean: Tensor, worker: Worker) -> Tensor:
@@ -284,7 +286,7 @@ class Reduction:
         rows = self._real_rows(piece, mean)
         if rows is None:
             return mean
-        mask = worker.mesh.shards.share(worker.ops.alike(rows), -2).squeeze(-2)
+        mask = piece._get_shard_axis(worker).share(worker.ops.alike(rows), -2).squeeze(-2)
         return torch.where(mask.reshape(*mask.shape, *(1 for _ in piece.shape[1:])), mean, 0)
 
     def _real(self, axis: str, piece: Piece, worker: Worker, like: Tensor) -> Tensor | None:
@@ -295,7 +297,7 @@ class Reduction:
         mask = worker.ops.alike(rows.repeat_interleave(piece.size // piece.rows, -1))
         if axis == "shards":
             return mask
-        local_mask: Tensor = worker.mesh.shards.share(mask, -2).squeeze(-2)
+        local_mask: Tensor = piece._get_shard_axis(worker).share(mask, -2).squeeze(-2)
         return local_mask
 
     def _method(self, axis: str) -> Aggregation:
@@ -306,7 +308,7 @@ class Reduction:
     def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
-        on = named.mesh.shards if axis == "shards" else named.mesh.replicas
+        on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
         lr = self.lr(piece.name, step) if step else 0.0
         real = None if like is None else self._real(axis, piece, worker, like)
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)

@@ -137,8 +137,8 @@ class Layout:
         return UnitLayout(
             unit.name,
             pieces,
-            tuple(group for group in groups if group),
-            tuple(buffer for buffer in buffers if buffer),
+            _separate_experts(groups),
+            _separate_experts(buffers),
             regather,
             unit.differentiated,
             unit.root,
@@ -150,10 +150,10 @@ class Layout:
     def _piece(self, param: ParamSpec) -> Piece:
         dim = self._dims.get(param.name, 0)
         shape = move_to_front(param.shape, dim)
-        rows = -(-shape[0] // self.mesh.shards)
+        rows = -(-shape[0] // param._placement.restrict_mesh(self.mesh).shards)
         wire: Wire | None = "vectors" if self.vectors_apart and len(param.shape) == 1 else None
         synced = not self._own_sync.get(param.name, False)
-        return Piece(param.name, shape, rows, synced, wire, param.trained, param.reached, dim)
+        return Piece(param.name, shape, rows, synced, wire, param.trained, param.reached, dim, param._placement)
 
     def shard(self, full: Values, worker: Worker) -> Values:
         """Return this worker's shard ``[..., rows, ...]`` of every full parameter."""
@@ -165,8 +165,8 @@ class Layout:
     def _shard(self, pieces: tuple[Piece, ...], full: Values, worker: Worker) -> Values:
         local = {}
         for piece in pieces:
-            chunks = piece.chunks(worker.ops.alike(full[piece.name]), self.mesh.shards)
-            local[piece.name] = piece.local(worker.mesh.shards.share(chunks, -2).squeeze(-2))
+            chunks = piece.chunks(worker.ops.alike(full[piece.name]), piece._count_shards(self.mesh))
+            local[piece.name] = piece.local(piece._get_shard_axis(worker).share(chunks, -2).squeeze(-2))
         return local
 
     def stack(self, local: Values) -> list[Tensor]:
@@ -196,7 +196,7 @@ class Layout:
         return worker.ops.apply_shared(partial(share_between_blocks(worker, self._unpack), group), whole)
 
     async def _gather_flat(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Any:
-        shards = worker.mesh.shards
+        shards = group[0]._get_shard_axis(worker)
         wire = group[0].wire
         flat = None
         if shards.size > 1 and local[group[0].name].is_cpu and self.is_large(group):
@@ -206,7 +206,7 @@ class Layout:
     def _unpack(self, group: tuple[Piece, ...], whole: Tensor | Sequence[Sequence[Tensor]]) -> Values:
         if isinstance(whole, Sequence):
             return {p.name: p.whole(torch.stack(parts)) for p, *parts in zip(group, *whole, strict=True)}
-        chunks = whole.unflatten(-1, (self.mesh.shards, -1)).split([p.size for p in group], -1)
+        chunks = whole.unflatten(-1, (group[0]._count_shards(self.mesh), -1)).split([p.size for p in group], -1)
         return {p.name: p.whole(x) for p, x in zip(group, chunks, strict=True)}
 
     @property
@@ -225,7 +225,8 @@ class Layout:
         Args:
             dtype: If given, the buffer is cast to this dtype.
         """
-        shards, first = self.mesh.shards, gradients[buffer[0].name]
+        shards = buffer[0]._count_shards(self.mesh)
+        first = gradients[buffer[0].name]
         if first.is_cpu and self.is_large(buffer):
             shape = (*first.shape[: -len(buffer[0].shape)], shards * sum(p.size for p in buffer))
             return self.pack_into(buffer, gradients, first.new_empty(shape, dtype=dtype))
@@ -254,7 +255,7 @@ class Layout:
 
     async def scatter_flat(self, buffer: tuple[Piece, ...], packed: Any, worker: Worker) -> Any:
         """Reduce-scatter a flat buffer over shards and return this worker's flat chunk, possibly deferred."""
-        return await worker.mesh.shards.reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
+        return await buffer[0]._get_shard_axis(worker).reduce_scatter(packed, -1, mean=True, wire=buffer[0].wire)
 
     def cut(self, buffer: tuple[Piece, ...], flat: Any, worker: Worker) -> Values:
         """Split a reduce-scattered flat chunk into this worker's shard of each parameter."""
@@ -291,6 +292,15 @@ class Layout:
     def _cut(pieces: tuple[Piece, ...], flat: Tensor) -> Values:
         chunks = flat.split([p.size for p in pieces], -1)
         return {p.name: p.local(x) for p, x in zip(pieces, chunks, strict=True)}
+
+
+def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
+    """Return the nonempty groups, split so that the same workers shard all pieces of each."""
+    return tuple(
+        tuple(p for p in group if p._placement.experts == size)
+        for group in groups
+        for size in sorted({p._placement.experts for p in group})
+    )
 
 
 def _flatten_shards(pieces: tuple[Piece, ...], local: Values) -> list[Tensor]:

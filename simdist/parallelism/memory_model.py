@@ -12,6 +12,8 @@ parameter dtype, weights are cast on first use and cached until backward ends, a
 Under ZeRO-1 and ZeRO-2, the worker keeps all parameters in the compute dtype, and gathers into them. Under ZeRO-1, it
 also keeps all gradients in the reduce dtype, and reduce-scatters them in place, as Megatron-LM's distributed optimizer
 does. Under ZeRO-2, it reduces them as FSDP2 does.
+
+Experts that have only one shard need no communication buffers, and their gradients accumulate in place.
 """
 
 from __future__ import annotations
@@ -87,6 +89,36 @@ class ElementSizes(NamedTuple):
     reduced: int
 
 
+class _UnitElements(NamedTuple):
+    """The elements of a unit on one worker, including padding.
+
+    Attributes:
+        params, grads: The unsharded parameters and gradients.
+        gathered: The parameters that have several shards.
+        grad_shards: The gradients after their reduction.
+        local_grads: The gradients that have one shard.
+    """
+
+    params: float
+    grads: float
+    gathered: float
+    grad_shards: float
+    local_grads: float
+
+
+def _count_elements(unit: UnitLayout, layout: Layout) -> _UnitElements:
+    params = grads = gathered = grad_shards = local_grads = 0.0
+    for piece in unit.pieces:
+        shards = piece._count_shards(layout.mesh)
+        params += shards * piece.size
+        gathered += shards * piece.size if shards > 1 else 0
+        if piece.trained and piece.reached:
+            grads += shards * piece.size
+            grad_shards += piece.size
+            local_grads += piece.size if shards == 1 else 0
+    return _UnitElements(params, grads, gathered, grad_shards, local_grads)
+
+
 @dataclass
 class _Allocations:
     """The bytes currently allocated, by category."""
@@ -127,6 +159,7 @@ class MemoryTracker:
         self._update, self._shards = update, layout.mesh.shards
         self._has_gather_buffers = self._shards > 1 and not layout.keeps_params
         self._keeps_gradients = layout.keeps_params and layout.sharding == "optimizer"
+        self._numels = {unit.name: _count_elements(unit, layout) for unit in layout.units}
         self._now = _Allocations()
         self._moments: list[MemorySnapshot] = []
 
@@ -152,7 +185,7 @@ class MemoryTracker:
             self._run(layout.passes.backward, micro, forward=False, reduces=reduces)
             is_steady = skips_repeats and micro > 0 and now == before
             micro = max(micro + 1, self._micros - 1) if is_steady else micro + 1
-        rows = trained / self._shards * self._widths.own
+        rows = sum(numels.grad_shards for numels in self._numels.values()) * self._widths.own
         if self._keeps_gradients and self._widths.reduced != self._widths.own:
             rows *= 2  # The optimizer needs its shard of the gradients in its own dtype
         self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
@@ -164,9 +197,9 @@ class MemoryTracker:
             for unit in segment.gathers:
                 self._gather(unit)
                 gathers.pop(0)
-            gather_buffers = [self._size(unit) for unit in gathers[: self._ahead]] if self._has_gather_buffers else []
+            gather_buffers = [self._buffer(unit) for unit in gathers[: self._ahead]] if self._has_gather_buffers else []
             if forward and self._has_gather_buffers and segment.gathers:
-                gather_buffers.append(self._size(segment.gathers[-1]))  # The unit's own all-gather buffer
+                gather_buffers.append(self._buffer(segment.gathers[-1]))  # The unit's own all-gather buffer
             footprint = self._footprint(segment)
             if footprint is not None and not forward:
                 now.activations -= footprint.kept - footprint.held
@@ -202,7 +235,7 @@ class MemoryTracker:
     def _count_resident_bytes(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's whole parameters, less the worker's shards of those without a master copy."""
         widths = self._widths
-        masters = self._grad_numel(unit) / self._shards if widths.working != widths.own else 0.0
+        masters = self._numels[unit.name].grad_shards if widths.working != widths.own else 0.0
         return self._size(unit) - (unit.shard_numel - masters) * widths.own
 
     def _complete(self, unit: UnitLayout, micro: int, gather_buffers: float, reduces: bool) -> None:
@@ -215,6 +248,9 @@ class MemoryTracker:
         if self._keeps_gradients:
             now.raw.pop(unit.name, None)
             return
+        numels = self._numels[unit.name]
+        numel -= numels.local_grads
+        now.reduced += numels.local_grads * self._widths.own if micro == 0 else 0.0
         if not reduces:
             now.waiting += numel * self._widths.reduced if micro == 0 else 0.0
             now.raw.pop(unit.name, None)
@@ -222,7 +258,8 @@ class MemoryTracker:
         if now.waiting:  # Added in place to the accumulated gradients
             now.raw.pop(unit.name, None)
         now.buffer = numel * self._widths.reduced
-        now.reduced += numel / self._shards * self._widths.own if micro == 0 or self._reduces_last else 0.0
+        scattered = numels.grad_shards - numels.local_grads
+        now.reduced += scattered * self._widths.own if micro == 0 or self._reduces_last else 0.0
         self._record("reduce", unit.name, micro, None, gather_buffers)
         now.raw.pop(unit.name, None)
         now.waiting = max(0.0, now.waiting - numel * self._widths.reduced)
@@ -243,8 +280,12 @@ class MemoryTracker:
 
     def _size(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's unsharded parameters, including padding."""
-        return float(unit.shard_numel * self._shards * self._widths.working)
+        return self._numels[unit.name].params * self._widths.working
+
+    def _buffer(self, unit: UnitLayout) -> float:
+        """Return the bytes of a unit's all-gather buffers."""
+        return self._numels[unit.name].gathered * self._widths.working
 
     def _grad_numel(self, unit: UnitLayout) -> float:
         """Return the number of gradient elements in a unit, including padding."""
-        return float(sum(piece.size for piece in unit.pieces if piece.trained and piece.reached) * self._shards)
+        return self._numels[unit.name].grads

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import prod
 from typing import TYPE_CHECKING
 
@@ -27,14 +27,21 @@ def count_padded(shape: Sequence[int], dim: int, shards: int) -> int:
     return -(-shape[dim] // shards) * shards * prod(size for i, size in enumerate(shape) if i != dim)
 
 
-def select_shard_dims(job: Job) -> dict[str, int]:
-    """Return the dimension with the least padding, for each parameter that gains from leaving dimension 0."""
+def select_shard_dims(job: Job, only_experts: bool = False) -> dict[str, int]:
+    """Return the dimension with the least padding, for each parameter that gains from leaving dimension 0.
+
+    Args:
+        only_experts: Whether to leave out the parameters that ``mesh.experts`` does not divide.
+    """
     if not job.shard_rules:
         return {}
     # Pipeline stages exchange the parameters that they share by rows.
     tied = {param.name for stage in job.stages for param, _ in stage.lent}
-    shards, dims = job.mesh.shards, {}
+    dims = {}
     for param in _list_params(job):
+        if only_experts and param._placement.experts == 1:
+            continue
+        shards = param._placement.restrict_mesh(job.mesh).shards
         shape = tuple(param.shape)
         if len(shape) < 2 or shape[0] % shards == 0 or param.name in tied:
             continue
@@ -49,14 +56,14 @@ def select_shard_dims(job: Job) -> dict[str, int]:
 def describe_padding(job: Job) -> Iterator[str]:
     """Yield a note if padding is a large part of the parameter and gradient bytes."""
     params, shards, best_dims = _list_params(job), job.mesh.shards, select_shard_dims(job)
-    if not (real := sum(prod(param.shape) for param in params)):
+    if not (real := sum(map(_count_real, params))):
         return
     padding = Counter[tuple[str, tuple[int, ...]]]()
     for param in params:
-        extra = count_padded(param.shape, job.shard_dims.get(param.name, 0), shards) - prod(param.shape)
+        extra = _count_stored(param, job.shard_dims, shards) - _count_real(param)
         padding[re.sub(r"(?<=\.)\d+(?=\.)", "*", param.name), tuple(param.shape)] += extra
     ratio = 1 + padding.total() / real
-    best = sum(count_padded(param.shape, best_dims.get(param.name, 0), shards) for param in params) / real
+    best = sum(_count_stored(param, best_dims, shards) for param in params) / real
     if ratio >= AVOIDABLE_RATIO * best:
         remedy = f"mesh.shard_dim=auto shards them along another dimension, which leaves {best:.2f} times"
     elif ratio >= UNAVOIDABLE_RATIO:
@@ -69,6 +76,15 @@ def describe_padding(job: Job) -> Iterator[str]:
         f"mesh.shards: padding to {shards} shards makes parameters and gradients {ratio:.2f} times as large, mostly "
         f"in {tensors}; {remedy}"
     )
+
+
+def _count_real(param: ParamSpec) -> int:
+    return param._placement.experts * prod(param.shape)
+
+
+def _count_stored(param: ParamSpec, dims: Mapping[str, int], shards: int) -> int:
+    parts = param._placement.experts
+    return parts * count_padded(param.shape, dims.get(param.name, 0), shards // parts)
 
 
 def _list_params(job: Job) -> list[ParamSpec]:

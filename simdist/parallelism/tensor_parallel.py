@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from simdist.parallelism import expert_parallel
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD, cached_label
 from simdist.workloads.tensor_split import SegmentCollectives, TensorCollective
@@ -22,19 +23,18 @@ if TYPE_CHECKING:
     from simdist.parallelism.pass_order import SegmentPass
     from simdist.parallelism.unit_layout import UnitLayout
 
-#: The ledger's name for each dtype that is sent unchanged.
-_CODEC_NAMES = {torch.float64: "fp64", torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16"}
-
 
 async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Issue the tensor-parallel collectives of a segment's forward pass."""
+    """Issue the tensor- and expert-parallel collectives of a segment's forward pass."""
+    await expert_parallel.exchange_tokens(job, segment)
     for collectives in _list_collectives(job, segment):
         await _repeat_elementwise(worker, job, TENSOR_FORWARD, segment, collectives.redundant[0])
         await _issue(job, TENSOR_FORWARD, segment.unit.name, collectives.forward)
 
 
 async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Issue the tensor-parallel collectives of a segment's backward pass, including those that it recomputes."""
+    """Issue those of a segment's backward pass, including the ones that it recomputes."""
+    await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())
         forward, backward = collectives.redundant
@@ -80,7 +80,9 @@ async def _issue(job: Job, purpose: str, unit: str, collectives: Iterable[Tensor
     for op, part, numel, own_dtype in collectives:
         dtype: torch.dtype = own_dtype or getattr(torch, job.computes_in)
         # All ranks of a group send the same shapes, so rank 0 stands for each of them.
-        axis = Axis.from_rank("tensor", size, 0, cached_label(purpose, f"{unit}:{part}", "packed", _CODEC_NAMES[dtype]))
+        axis = Axis.from_rank(
+            "tensor", size, 0, cached_label(purpose, f"{unit}:{part}", "packed", expert_parallel.CODEC_NAMES[dtype])
+        )
         x = torch.empty(numel // size if op == "all_gather" else numel, dtype=dtype, device="meta")
         if op == "all_gather":
             await axis.all_gather(x, -1)

@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import RecomputeFractions
-from simdist.program import Worker
+from simdist.program import Axis, MeshShape, Worker
+from simdist.program.placement import UNSPLIT, Placement
 from simdist.program.transfer_labels import Wire
 
 
@@ -26,6 +27,7 @@ class Piece:
         trained: Whether the parameter requires a gradient.
         reached: Whether the loss ever depends on the parameter.
         dim: The position of the sharded dimension in the model's parameter.
+        _placement: How tensor and expert parallelism divide that parameter, of which this is then one part.
     """
 
     name: str
@@ -36,6 +38,7 @@ class Piece:
     trained: bool = True
     reached: bool = True
     dim: int = 0
+    _placement: Placement = UNSPLIT
 
     def __hash__(self) -> int:
         return hash(self.name)  # buffers are keys of dicts in every step
@@ -54,6 +57,14 @@ class Piece:
     def local_shape(self) -> tuple[int, ...]:
         """Shape of one shard, including padding."""
         return (self.rows, *self.shape[1:])
+
+    def _count_shards(self, mesh: MeshShape) -> int:
+        """Return the number of workers of a replica that gather the parameter together."""
+        return mesh.shards // self._placement.experts
+
+    def _get_shard_axis(self, worker: Worker) -> Axis:
+        """Return the axis of those workers."""
+        return self._placement.restrict_worker(worker).mesh.shards
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
         """Split a full parameter ``[..., *full_shape]`` into zero-padded flat chunks ``[..., shards, size]``."""
@@ -95,7 +106,7 @@ class Piece:
 
     def zero_padding(self, x: Tensor, worker: Worker) -> Tensor:
         """Return ``x``, this worker's shard, with zeros in the padding rows, which a lossy codec may have filled."""
-        shards = worker.mesh.shards
+        shards = self._get_shard_axis(worker)
         if self.rows * shards.size == self.shape[0]:
             return x
         real = shards.share(
@@ -110,6 +121,7 @@ class UnitLayout:
 
     Attributes:
         groups: The flat all-gather buffers: one for all parameters, or separate ones for matrices and vectors.
+            Under expert parallelism, experts have their own.
         buffers: The flat gradient buffers. With sharding there is one per group. Without it, parameters that are
             all-reduced over replicas are also packed separately from those that the optimizer synchronizes.
         regather: Whether the unit is resharded after forward and gathered again for backward.

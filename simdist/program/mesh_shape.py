@@ -2,7 +2,8 @@
 
 The mesh is ``replicas`` x ``stages`` x ``shards`` x ``tensor``, with the last axis varying fastest: DDP has only
 replicas, FSDP only shards, and a pipeline only stages. ``workers`` is the flattened mesh, and ``stage_workers`` the
-replicas and shards that hold the same stage and the same tensor-parallel slice of it.
+replicas and shards that hold the same stage and the same tensor-parallel slice of it. Expert parallelism divides the
+shards into ``expert_shards`` x ``experts``.
 
 A *subgroup* restricts an axis that spans replicas to some of them. Its name lists them, as in ``replicas[0,2,3]``, so a
 recorded collective identifies its ranks without any table of groups. A suffix such as ``#1`` tells groups with the same
@@ -21,10 +22,12 @@ from math import prod
 AXES = {
     "replicas": ("replicas",),
     "stages": ("stages",),
-    "shards": ("shards",),
+    "shards": ("expert_shards", "experts"),
+    "expert_shards": ("expert_shards",),
+    "experts": ("experts",),
     "tensor": ("tensor",),
-    "stage_workers": ("replicas", "shards"),
-    "workers": ("replicas", "stages", "shards", "tensor"),
+    "stage_workers": ("replicas", "expert_shards", "experts"),
+    "workers": ("replicas", "stages", "expert_shards", "experts", "tensor"),
 }
 
 _SUBGROUP_NAME = re.compile(r"(replicas|stage_workers|workers)\[([0-9]+(?:,[0-9]+)*)\](?:#[0-9]+)?")
@@ -45,18 +48,21 @@ def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
 class MeshShape:
     """The shape of a mesh of ``replicas`` x ``stages`` x ``shards`` x ``tensor`` workers.
 
-    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``.
+    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``. Each run of
+    ``experts`` consecutive shards divides the experts of a model.
     """
 
     replicas: int
     shards: int
     stages: int = 1
     tensor: int = 1
+    experts: int = 1
 
     def __str__(self) -> str:
         stages = f" x {self.stages} stages" if self.stages > 1 else ""
         tensor = f" x {self.tensor} tensor" if self.tensor > 1 else ""
-        return f"{self.replicas} replicas{stages} x {self.shards} shards{tensor}"
+        experts = f" ({self.experts} expert-parallel)" if self.experts > 1 else ""
+        return f"{self.replicas} replicas{stages} x {self.shards} shards{experts}{tensor}"
 
     @property
     def workers(self) -> int:
@@ -64,8 +70,15 @@ class MeshShape:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """The constructor's arguments."""
-        return self.replicas, self.shards, self.stages, self.tensor
+        """The constructor's arguments, with ``experts`` only if it is used."""
+        sizes = self.replicas, self.shards, self.stages, self.tensor
+        return (*sizes, self.experts) if self.experts > 1 else sizes
+
+    @property
+    def _split_axes(self) -> tuple[str, ...]:
+        """The axes that tensor and expert parallelism add to those of workers in lockstep."""
+        tensor = ("stage_workers", "tensor") if self.tensor > 1 else ()
+        return (*tensor, "expert_shards", "experts") if self.experts > 1 else tensor
 
     @property
     def per_stage(self) -> MeshShape:
@@ -83,7 +96,8 @@ class MeshShape:
         return {
             "replicas": (self.replicas, self.stages * self.shards * self.tensor),
             "stages": (self.stages, self.shards * self.tensor),
-            "shards": (self.shards, self.tensor),
+            "expert_shards": (self.shards // self.experts, self.experts * self.tensor),
+            "experts": (self.experts, self.tensor),
             "tensor": (self.tensor, 1),
         }
 
@@ -99,7 +113,7 @@ class MeshShape:
             return range(self.workers)
         if axis == "stage_workers":
             return self._list_replica_members(axis, worker, range(self.replicas))
-        size, stride = self._dims[axis]
+        size, stride = (self.shards, self.tensor) if axis == "shards" else self._dims[axis]
         first = worker - worker // stride % size * stride
         return range(first, first + size * stride, stride)
 

@@ -179,8 +179,8 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
     if job.task is task:  # a schedule that adapts the model also transforms its shards, which it takes to be rows
         rules = (scenario.schedule.averages(axis, job).rule for axis in ("shards", "replicas"))
         job = replace(job, shard_rules=tuple(rules))
-    if scenario.mesh.shard_dim == "auto":
-        job = replace(job, shard_dims=select_shard_dims(job))
+    if scenario.mesh.shard_dim == "auto" or scenario.mesh.experts > 1:
+        job = replace(job, shard_dims=select_shard_dims(job, only_experts=scenario.mesh.shard_dim is None))
     job = add_privacy(scenario, job, planned)
     notes = review_settings(scenario, job, planned)
     notes += review_privacy(scenario, job, planned)

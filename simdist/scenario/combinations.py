@@ -113,6 +113,7 @@ FEATURES = {
     "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
     "unsliced_optimizer": _optimizer("without a tensor-parallel form", lambda x: not _updates_slices(x.unwrap())),
     "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
+    "experts": Feature("mesh.experts", in_job=lambda _, job: job.task._expert_split),
     "sliced_outer": Feature(
         "mesh.tensor", "with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
     ),
@@ -128,7 +129,7 @@ REQUIREMENTS = (
     ("differs", True, "evaluation.of", "trains one shared model"),
     ("differs", False, "modes", "synchronizes parameters, but not the state from which those for evaluation follow"),
     ("sends_changes", True, "wire.outer", "sends no parameter changes"),
-    ("supports_stages", True, "stages tensor", "needs the whole model on each replica"),
+    ("supports_stages", True, "stages tensor experts", "needs the whole model on each replica"),
     ("uniform", True, "lockstep", "makes different requests on different workers"),
     ("timeless", True, "stacked overlap compute.profile", "depends on the order in which messages arrive"),
     ("resumable", True, "checkpoint.every", "cannot be checkpointed, because it sets resumable or lockstep to False"),
@@ -143,6 +144,7 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("resharding", "kept_params"): "workers keep the whole parameters",
     ("stages", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("tensor", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
+    ("experts", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("privacy", "buffers"): "neither clipping nor noise covers buffers, which GroupNorm and LayerNorm do without",
     ("closure", "stages"): "only the last stage has the loss",
     ("closure", "privacy"): "neither clipping nor noise covers the loss and its Hessian",

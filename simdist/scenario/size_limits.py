@@ -38,6 +38,11 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
             f"compute.groups: got {len(scenario.compute.groups)} groups, which only `simdist plan` supports; expected "
             "[], and compute.speeds for slower workers"
         )
+    if scenario.mesh.experts > 1:
+        raise InputError(
+            f"mesh.experts: got {scenario.mesh.experts}, but scenarios do not train with expert parallelism; expected "
+            "1, or `simdist plan` for its bytes, time and memory, or `simdist launch` for a script that routes tokens"
+        )
     if scenario.mesh.tensor > 1:
         raise InputError(
             f"mesh.tensor: got {scenario.mesh.tensor}, but scenarios do not train with tensor parallelism; expected 1, "

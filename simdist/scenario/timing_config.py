@@ -43,6 +43,9 @@ class MeshSettings(Settings):
         tensor: number of adjacent workers, T, that split every layer of a decoder and share its batch. Only ``simdist
             plan`` supports more than 1 (docs/tensor_parallelism.md).
         sequence_parallel: whether those workers also split the norms and the residual stream along the sequence.
+        experts: number of consecutive shards, N, that divide the experts of each layer and exchange tokens instead of
+            gathering them. It must divide ``shards``, and each expert is sharded over the remaining F / N workers. Only
+            ``simdist plan`` supports more than 1 (docs/tensor_parallelism.md).
         workers: optional total number of workers; if set, it must equal replicas x stages x shards x tensor.
         reshard_after_forward: whether an FSDP unit is freed after the forward pass and gathered again for the backward
             pass; null uses the FSDP2 default, which reshards all units except the root. Pipeline stages gather once per
@@ -68,13 +71,16 @@ class MeshSettings(Settings):
     split_at: tuple[str, ...] | None = None
     tensor: PositiveInt = 1
     sequence_parallel: bool = True
+    experts: PositiveInt = 1
     workers: PositiveInt | None = None
     reshard_after_forward: bool | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
     matrix_batches: Literal["owners"] | None = None
     shard_dim: Literal["auto"] | None = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"tensor", "sequence_parallel", "shard_dim", "sharding"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
+        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding"}
+    )
 
     @model_validator(mode="after")
     def _check_workers(self) -> MeshSettings:
@@ -84,6 +90,11 @@ class MeshSettings(Settings):
             raise ValueError(
                 f"got workers {self.workers} with {shape}; "
                 f"expected workers {shape.workers}, or a mesh whose product is {self.workers}"
+            )
+        if self.shards % self.experts:
+            raise ValueError(
+                f"got experts {self.experts} with shards {self.shards}; expected a divisor of {self.shards}, because "
+                "the shards divide the experts among themselves"
             )
         if self.split_at is not None and len(self.split_at) != self.stages - 1:
             raise ValueError(
@@ -100,7 +111,7 @@ class MeshSettings(Settings):
 
     @property
     def shape(self) -> MeshShape:
-        return MeshShape(self.replicas, self.shards, self.stages, self.tensor)
+        return MeshShape(self.replicas, self.shards, self.stages, self.tensor, self.experts)
 
 
 def _check_collectives(network: Topology) -> Topology:

@@ -22,6 +22,7 @@ from simdist.communication.algorithms import Collectives, Plan
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
+from simdist.program.mesh_shape import MeshShape
 from simdist.timing.collectives.durations import CollectiveTimer
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL
@@ -151,7 +152,7 @@ class StepSimulator:
         exact: bool = False,
         shared: SharedResults | None = None,
     ) -> None:
-        assert network.workers == math.prod(mesh) == compute.workers
+        assert network.workers == MeshShape(*mesh).workers == compute.workers
         self.network = network
         self._compute = compute
         self._overlap = overlap or NoOverlap()

@@ -6,6 +6,7 @@ Small configurations can also be trained on bytes or tokens, so that estimates c
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Annotated, ClassVar, Literal
 
 import torch
@@ -14,12 +15,15 @@ from pydantic import AfterValidator, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
+from simdist.errors import InputError
+from simdist.program.placement import Placement
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
+from simdist.workloads.expert_split import ExpertLayer, ExpertSplit, count_local_experts
 from simdist.workloads.partition import PartitionSetting
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.workload import ParamSpec, Role, Size, Workload, workloads
@@ -182,6 +186,27 @@ class Decoder(Workload):
             specs += [(f"{name}.weight", (self.experts, *shape), "matrix") for name, shape in mlp.items()]
         return tuple(ParamSpec(prefix + name, shape, role) for name, shape, role in specs)
 
+    def _list_local_specs(self, prefix: str, size: int) -> tuple[ParamSpec, ...]:
+        """Return :meth:`block_specs` with the experts of only one of ``size`` expert-parallel workers."""
+        specs = self.block_specs(prefix)
+        if size == 1:
+            return specs
+        if self.experts is None:
+            raise InputError(f"mesh.experts: got {size} for a dense model; expected 1, or a mixture of experts")
+        local = count_local_experts(self.experts, size)
+        placement = Placement(experts=size)
+        return tuple(
+            replace(spec, shape=(local, *spec.shape[1:]), _placement=placement) if len(spec.shape) > 2 else spec
+            for spec in specs
+        )
+
+    def _describe_expert_split(self, size: int) -> ExpertSplit | None:
+        """Return the layers that ``size`` expert-parallel workers divide, or None if there are none."""
+        if size == 1 or not (self.experts and self.active_experts):
+            return None
+        layer = ExpertLayer(self.experts, self.batch * self.context * self.active_experts * self.width)
+        return ExpertSplit(size, {f"blocks.{i}": (layer,) for i in range(self.depth)})
+
     def root_specs(self) -> tuple[ParamSpec, ...]:
         """Return the name, shape and optimizer role of the embeddings, the final norm and the output head."""
         table = (self.vocabulary, self.width)
@@ -216,10 +241,18 @@ class DecoderTask(BaseDecoderTask):
     joins = vectorises = True  # the loss is a mean over sequences of equal length
 
     def __init__(
-        self, settings: Decoder, text: WindowSampler | None, seed: int, dtype: torch.dtype, device: torch.device
+        self,
+        settings: Decoder,
+        text: WindowSampler | None,
+        seed: int,
+        dtype: torch.dtype,
+        device: torch.device,
+        *,
+        _experts: int = 1,
     ) -> None:
         self.settings, self._seed = settings, seed
-        blocks = [settings.block_specs(f"blocks.{i}.") for i in range(settings.depth)]
+        self._expert_split = settings._describe_expert_split(_experts)
+        blocks = [settings._list_local_specs(f"blocks.{i}.", _experts) for i in range(settings.depth)]
         shape = settings.batch, settings.context, settings.width
         super().__init__(settings.root_specs(), blocks, shape, dtype, device)
         if text is not None:

@@ -31,7 +31,7 @@ from simdist.workloads.workload import Footprint, ParamSpec
 _SPLIT_DIMS: dict[str, int | None] = {
     **dict.fromkeys(("embed", "head", "attn.q", "attn.k", "attn.v", "mlp.gate", "mlp.up"), 0),
     **dict.fromkeys(("attn.out", "mlp.down"), 1),
-    **dict.fromkeys(("positions", "norm", "norm1", "norm2", "attn.q_norm", "attn.k_norm")),
+    **dict.fromkeys(("positions", "norm", "norm1", "norm2", "attn.q_norm", "attn.k_norm", "mlp.router")),
 }
 #: The loss all-reduces one number per token for each of these.
 _LOSS_STATISTICS = ("loss.max", "loss.sum_exp", "loss.target")
@@ -48,6 +48,7 @@ class TensorParallelDecoder(BaseDecoderTask):
         dtype: The dtype in which parameters are stored.
         output_dtype: The dtype of the loss, or None for that of the forward pass.
         window: The number of keys that a query attends to with fused attention, or None for all.
+        experts: The number of such groups that divide the experts, each of which is split like a dense MLP.
 
     Raises:
         InputError: If the model cannot be split evenly.
@@ -61,6 +62,7 @@ class TensorParallelDecoder(BaseDecoderTask):
         dtype: torch.dtype,
         output_dtype: torch.dtype | None = None,
         window: int | None = None,
+        experts: int = 1,
     ) -> None:
         _check_divisible(settings, size, sequence_parallel)
         self.settings, self.output_dtype = settings, output_dtype
@@ -69,10 +71,11 @@ class TensorParallelDecoder(BaseDecoderTask):
         self._stream_parts = size if sequence_parallel else 1
         shape = settings.batch, settings.context // self._stream_parts, settings.width
         root = tuple(map(self._split_param, settings.root_specs()))
-        block = tuple(map(self._split_param, settings.block_specs("")))
+        block = tuple(map(self._split_param, settings._list_local_specs("", experts)))
         blocks = [tuple(replace(spec, name=f"blocks.{i}.{spec.name}") for spec in block) for i in range(settings.depth)]
         super().__init__(root, blocks, shape, dtype, META)
         self.tensor_split = self._describe_split()
+        self._expert_split = settings._describe_expert_split(experts)
 
     def initial(self) -> dict[str, Tensor]:
         specs = (spec for unit in self.units for spec in unit.params)
@@ -96,7 +99,7 @@ class TensorParallelDecoder(BaseDecoderTask):
         if layer not in _SPLIT_DIMS:
             raise InputError(
                 f"mesh.tensor: got {self._size} for a decoder with the parameter {spec.name!r}, for which there is no "
-                "tensor-parallel layout; expected 1, or a dense decoder"
+                "tensor-parallel layout; expected 1"
             )
         dim = _SPLIT_DIMS[layer]
         if dim is None or dim >= len(spec.shape):
@@ -129,8 +132,9 @@ class TensorParallelDecoder(BaseDecoderTask):
             *[block] * self.settings.depth,
             SegmentCollectives(gather("head") + loss, reduce("head")),
         )
-        # Query and key norms see only this worker's heads, and sequence-parallel norms only its tokens.
-        layers = ("q_norm", "k_norm", *(("norm", "norm1", "norm2") if sequence_parallel else ()))
+        # Query and key norms see only this worker's heads, routers only its MLP channels, and sequence-parallel norms
+        # only its tokens.
+        layers = ("router", "q_norm", "k_norm", *(("norm", "norm1", "norm2") if sequence_parallel else ()))
         names = (spec.name for unit in self.units for spec in unit.params)
         return TensorSplit(self._size, segments, frozenset(name for name in names if name.split(".")[-2] in layers))
 
@@ -143,7 +147,9 @@ class TensorParallelDecoder(BaseDecoderTask):
         attend = self._attend if settings.attention == "fused" else parts.make_unfused_attention(tables.mask)
         heads, kv = settings.heads // self._size, settings.kv // self._size
         at = tables if settings.positions == "rotary" else None
-        return parts.transformer_block(params, x, heads, kv, at, attend, self._gather, self._scatter)
+        return parts.transformer_block(
+            params, x, heads, kv, at, attend, self._gather, self._scatter, settings.active_experts
+        )
 
     def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         if self._window is not None:

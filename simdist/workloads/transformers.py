@@ -37,6 +37,7 @@ from simdist.workloads.data.records import load_records
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.gpu_kernels.review import review_model
+from simdist.workloads.local_experts import LocalExperts
 from simdist.workloads.lora import LoRASetting
 from simdist.workloads.module_adapter.checks import check_module, move_and_cast
 from simdist.workloads.module_adapter.fused_weights import SplitSetting
@@ -156,17 +157,23 @@ class Transformers(Workload):
         return Size(len(sizes), sum(sizes))
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
-        config = self.load_config()
         if device.type != "meta":
-            return self._build_task(config, seed, dtype, device)
-        key = repr(self), config.to_json_string(use_diff=False), seed, dtype
+            return self._build_task(self.load_config(), seed, dtype, device)
+        return self._trace(seed, dtype)
+
+    def _trace(self, seed: int, dtype: torch.dtype, experts: int = 1) -> ModuleTask:
+        """Return the task on the meta device, for one of ``experts`` expert-parallel workers."""
+        config = self.load_config()
+        key = repr(self), config.to_json_string(use_diff=False), seed, dtype, experts
         if key not in _traced:
             _traced.clear()
             with MetaShapeMode():
-                _traced[key] = self._build_task(config, seed, dtype, device)
+                _traced[key] = self._build_task(config, seed, dtype, torch.device("meta"), experts)
         return copy.copy(_traced[key])  # callers set attributes such as output_dtype
 
-    def _build_task(self, config: Any, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
+    def _build_task(
+        self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int = 1
+    ) -> ModuleTask:
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
             module, text, save_tokenizer = hugging_face.create_meta_model(self.model, config), None, None
         else:
@@ -180,11 +187,12 @@ class Transformers(Workload):
         objective = TextObjective(module, self.model, self.context)
         check_module(module, self.model, dtype)
         model_notes = tuple(self._iter_notes(config, module))
+        local = LocalExperts(module, config, experts) if experts > 1 else None
         if self.lora is not None:
             task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
             module = self.lora.wrap(module, seed, task_type, None if self.revision == "main" else self.revision)
         module = _cast_model(module, dtype, device)
-        shapes, notes = review_model(module, config, self.context)
+        shapes, notes = review_model(module, local.config if local else config, self.context)
         data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
         data.notes += (*model_notes, *notes)
         task = ModuleTask(
@@ -200,6 +208,8 @@ class Transformers(Workload):
         )
         task.saves_adapter_only = self.lora is not None and self.pretrained and not task.buffers()
         task.differs_from_plan = data.may_vary
+        if local is not None:
+            local.describe(task, module)
         return task
 
     def _load_data(

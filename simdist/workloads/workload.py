@@ -27,6 +27,7 @@ from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, Sta
 from simdist.program.placement import UNSPLIT, Placement
 from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.workloads.expert_split import ExpertSplit
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, LayerStage, Stage
 from simdist.workloads.tensor_split import TensorSplit
@@ -155,6 +156,7 @@ class Task(LegacyTask, ABC):
         differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
+        _expert_split: The same under expert parallelism.
     """
 
     units: tuple[Unit, ...]
@@ -172,6 +174,7 @@ class Task(LegacyTask, ABC):
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
+    _expert_split: ExpertSplit | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False

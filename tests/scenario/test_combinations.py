@@ -77,6 +77,11 @@ EXAMPLES = {
     "matrix_optimizer": {"optimizer": MUON},
     "unsliced_optimizer": {"optimizer": {**MUON, "name": "muon_bp"}},
     "tensor": TENSOR,
+    "experts": {
+        "mesh.shards": 2,
+        "mesh.experts": 2,
+        "workload": {**TENSOR["workload"], "experts": 2, "active_experts": 1},
+    },
     "sliced_outer": {**TENSOR, "schedule": {"name": "diloco", "outer": {**MUON, "name": "muon_bp"}}},
     "buffers": {
         "workload": {
@@ -130,7 +135,10 @@ TASKS = {}
 def prepare(base, changes):
     """Do what precedes the first step of a run or, with tensor parallelism, of a plan."""
     scenario = override(base, changes)
-    planned, key = scenario.workload.name == "decoder", repr((scenario.workload, scenario.mesh.tensor))
+    planned, key = (
+        scenario.workload.name == "decoder",
+        repr((scenario.workload, scenario.mesh.tensor, scenario.mesh.experts)),
+    )
     if key not in TASKS:
         TASKS[key] = build_meta_task(override(scenario, {"schedule": "every_step"})) if planned else load_task(scenario)
     job = build_job(scenario, TASKS[key], planned)

@@ -57,6 +57,7 @@ COMMON_CHANGES = {
     "mesh.shards": 2,
     "mesh.stages": 2,
     "mesh.tensor": 2,
+    "mesh.experts": 2,
     "mesh.split_at": ["root"],
     "mesh.sequence_parallel": False,
     "lr_schedule.warmup": 2,

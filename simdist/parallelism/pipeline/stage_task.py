@@ -70,6 +70,7 @@ class StageTask(Task):
         self.samples_per_step, self.unit, self.skips = whole.samples_per_step, whole.unit, whole.skips
         self.examples, self.data_shards, self.tensor_split = whole.examples, whole.data_shards, whole.tensor_split
         self.scale_costs = whole.scale_costs
+        self._expert_split = whole._expert_split
 
     @property
     def is_last(self) -> bool:

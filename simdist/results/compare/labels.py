@@ -68,6 +68,7 @@ _PHRASES = {
     "mesh.replicas": "{} replicas",
     "mesh.shards": "{} shards",
     "mesh.stages": "{} stages",
+    "mesh.experts": "expert-parallel {}",
     "mesh.tensor": "tensor-parallel {}",
     "network.bandwidth": "{}",
     "network.topology": "{}",

@@ -21,6 +21,8 @@ _WORDS = {
     "activation_grads": "activation gradients",
     "tensor_forward": "forward activations",
     "tensor_backward": "backward activations",
+    "expert_forward": "routed tokens",
+    "expert_backward": "routed token gradients",
     "tied_sync": "tied weights",
     "ddp_sync": "DDP synchronization",
     "fsdp_sync": "FSDP setup and checks",

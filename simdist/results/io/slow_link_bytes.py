@@ -53,7 +53,7 @@ def _recover(folder: Path, scenario: Mapping[str, Any], steps: int, repetition: 
     if isinstance(recording, ProgramFile) and recording.mesh_changes:
         return None
     saved = scenario["mesh"]
-    shape = saved["replicas"], saved["shards"], saved.get("stages", 1), saved.get("tensor", 1)
+    shape = saved["replicas"], saved["shards"], saved.get("stages", 1), saved.get("tensor", 1), saved.get("experts", 1)
     mesh = MeshShape(*shape)
     WORKER_LIMIT.check(mesh.workers, "mesh")
     topology = topologies.get(scenario["network"]["topology"]).model_validate(scenario["network"])

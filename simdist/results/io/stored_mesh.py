@@ -13,7 +13,7 @@ BUBBLES_NOTE = "In a pipeline, exposed communication is all idle time, including
 def get_mesh_shape(run: Run) -> MeshShape:
     """Return the run's mesh; after a resume on another mesh, the last one."""
     mesh = run.scenario.get("mesh") or {}
-    return MeshShape(*(mesh.get(axis) or 1 for axis in ("replicas", "shards", "stages", "tensor")))
+    return MeshShape(*(mesh.get(axis) or 1 for axis in ("replicas", "shards", "stages", "tensor", "experts")))
 
 
 def has_pipeline(runs: Iterable[Run]) -> bool:

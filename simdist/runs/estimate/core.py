@@ -26,6 +26,7 @@ from simdist.runs.estimate.dry_runs import SimulatorCache as SimulatorCache
 from simdist.runs.estimate.dry_runs import build_meta_task as build_meta_task
 from simdist.runs.estimate.dry_runs import build_planned_job as build_planned_job
 from simdist.runs.estimate.dry_runs import is_built_in_decoder
+from simdist.runs.estimate.expert_parallel import list_expert_parallel_notes
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.runs.estimate.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
 from simdist.runs.estimate.step_range import estimate_step_range
@@ -269,10 +270,10 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     if job.stages:
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
-    parameters = sum(math.prod(param.shape) for unit in task.units for param in unit.params)
+    parameters = sum(math.prod(param.shape) * param._placement.experts for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task is only one worker's part
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
-    notes = (*job.notes, *notes)
+    notes = (*job.notes, *notes, *list_expert_parallel_notes(scenario))
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         notes = (*notes, "FLOPs, memory and the bytes within a site are those of a full batch, also on slower GPUs")
     estimate = RunEstimate(

@@ -15,6 +15,7 @@ from simdist.engines.dry_run import META
 from simdist.errors import InputError
 from simdist.program.meta_shape_cache import MetaShapeCache, MetaShapeMode
 from simdist.runs.builders import build_job, configure_task
+from simdist.runs.estimate.expert_parallel import build_expert_parallel_task
 from simdist.runs.estimate.memory import FootprintFn
 from simdist.runs.estimate.per_worker import estimate_per_worker_steps
 from simdist.runs.estimate.steps import StepEstimates, estimate_uniform_steps, translate_meta_errors
@@ -79,7 +80,7 @@ class SimulatorCache:
     def get_task(self, scenario: Scenario) -> Task:
         """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
         # Everything that the task or its footprints depend on must be listed here.
-        split = scenario.mesh.tensor, scenario.mesh.sequence_parallel
+        split = scenario.mesh.tensor, scenario.mesh.sequence_parallel, scenario.mesh.experts
         settings = scenario.workload, scenario.seed, scenario.dtype, scenario.precision.output_dtype, split
         is_decoder = is_built_in_decoder(scenario)
         models = _decoders if is_decoder else self._models
@@ -134,7 +135,7 @@ def build_meta_task(scenario: Scenario) -> Task:
     _check_plannable(scenario)
     with translate_meta_errors(scenario):
         if scenario.mesh.tensor == 1:
-            return build_workload(scenario, META)
+            return build_expert_parallel_task(scenario) if scenario.mesh.experts > 1 else build_workload(scenario, META)
         task = build_tensor_parallel_task(scenario)
     check_tensor_passes(scenario, task)
     return task

@@ -69,6 +69,7 @@ def _shrink_mesh(scenario: Scenario, workers: int) -> dict[str, Any]:
     if remainder:
         tensor = math.gcd(mesh.tensor, workers)
         sizes.update(replicas=1, stages=1, split_at=None, tensor=tensor, shards=workers // tensor)
+        sizes["experts"] = math.gcd(mesh.experts, workers // tensor)
     return {f"mesh.{key}": value for key, value in sizes.items() if value != getattr(mesh, key)}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -61,7 +62,7 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
         yield {"network.window": "1GiB"}
     if bottleneck.limit != "waiting" and bottleneck.traffic:
         largest = bottleneck.traffic[0]
-        if largest.axis == "shards":
+        if largest.axis in ("shards", "expert_shards", "experts"):
             yield from _list_smaller_shard_groups(scenario)
         if bottleneck.limit != "latency":
             yield from _list_smaller_messages(scenario, largest.purpose, largest.axis)
@@ -80,7 +81,9 @@ def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
     hosts = topology.hosts_needed(scenario.workers)
     groups, remainder = divmod(len(topology.clusters(hosts)), mesh.replicas * mesh.stages)
     if groups > 1 and not remainder and mesh.shards % groups == 0:
-        yield {"mesh.replicas": mesh.replicas * groups, "mesh.shards": mesh.shards // groups}
+        shards = mesh.shards // groups
+        experts = {"mesh.experts": math.gcd(mesh.experts, shards)} if shards % mesh.experts else {}
+        yield {"mesh.replicas": mesh.replicas * groups, "mesh.shards": shards, **experts}
 
 
 def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Iterator[dict[str, Any]]:

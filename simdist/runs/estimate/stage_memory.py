@@ -35,7 +35,7 @@ def track_stage_memory(
     others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
     borrowed = float(sum(prod(param.shape) for param in stage.borrowed))
     stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params
-    gathered = sum(piece.size for unit in layout.units for piece in unit.pieces) * layout.mesh.shards * widths.working
+    gathered = sum(piece.size * piece._count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
     snapshots = MemoryTracker(
         layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update
     ).snapshots()

@@ -20,7 +20,7 @@ from simdist.communication.descriptors import StepOps
 from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.engines.variable_length import support_variable_length
 from simdist.errors import InputError, ProgramError, SimdistError
-from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD
+from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.runs.builders import build_program, build_wiring
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from simdist.schedules import Job
 
 #: The phase of each kind of communication that belongs to a pass.
-_PHASE_OF_PURPOSE = {TENSOR_FORWARD: PASSES[0], TENSOR_BACKWARD: PASSES[1], "grad_reduce": PASSES[1]}
+_PHASE_OF_PURPOSE = {**BLOCKED_PASSES, "grad_reduce": PASSES[1]}
 
 
 @dataclass(frozen=True)

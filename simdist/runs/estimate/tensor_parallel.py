@@ -45,6 +45,7 @@ def build_tensor_parallel_task(scenario: Scenario) -> TensorParallelDecoder:
         scenario.torch_dtype,
         None if loss_dtype is None else torch_dtype(loss_dtype),
         find_attention_window(scenario.workload) if isinstance(scenario.workload, Transformers) else None,
+        mesh.experts,
     )
 
 

@@ -29,6 +29,7 @@ from simdist.communication.algorithms.base import Collectives, Plan
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
 from simdist.errors import DeadlockError
 from simdist.network.network import Network
+from simdist.program.mesh_shape import MeshShape
 from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
@@ -94,7 +95,7 @@ class EventClock(GraphExecutor):
         planner: AlgorithmSelector | None = None,
         graphs: dict[StepOps, StepGraph] | None = None,
     ) -> None:
-        count = math.prod(mesh)
+        count = MeshShape(*mesh).workers
         assert network.workers == count == compute.workers
         super().__init__(count, carrier or SimulatedTransport(network))
         self.events: list[Event] = []

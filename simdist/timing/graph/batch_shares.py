@@ -11,13 +11,13 @@ from itertools import pairwise
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.network.array_types import Floats
-from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD
+from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.timing.compute.roofline import PASSES
 from simdist.timing.graph.tasks import SKIPPED, StepGraph
 
 _GATHER = "param_gather"
 #: Purposes of the collectives that belong to one micro-batch.
-_PASS_TRANSFERS = (_GATHER, TENSOR_FORWARD, TENSOR_BACKWARD)
+_PASS_TRANSFERS = (_GATHER, *BLOCKED_PASSES)
 
 
 def skip_micro_batches(graph: StepGraph, seconds: Floats, share: float, kernels: Mapping[int, float]) -> Floats:

@@ -86,7 +86,7 @@ class FSDP(PassOverlap):
                     # waiting for the latest is enough.
                     last = tuple(dict.fromkeys((*last, *scattered[-1])))
                 last = builder.add([wave], last, communicator_stream, COMPRESSION_STREAM)
-                if "shards" in axes:
+                if axes & {"shards", "expert_shards"}:
                     scattered.append(last)
             ends.extend(last)
         return tuple(dict.fromkeys((*ends, *(computed[-1] if computed else ()))))

@@ -7,14 +7,13 @@ from dataclasses import dataclass, field
 from typing import ClassVar, TypeAlias
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
-from simdist.program.transfer_labels import TENSOR_BACKWARD, TENSOR_FORWARD
+from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.timing.compute.roofline import PASSES
 from simdist.timing.graph.tasks import GraphBuilder, StepGraph, parallel_stream
 from simdist.timing.overlap.policy import Overlap
 
 #: Display name of encode and decode tasks, which run as early as possible and delay concurrent passes.
 COMPRESSION_STREAM = "compression"
-_BLOCKING = TENSOR_FORWARD, TENSOR_BACKWARD
 
 
 @dataclass
@@ -26,7 +25,7 @@ class RecordedPass:
         compute: the wave of the pass itself, or None if the recording ends before it.
         forward: whether this is a forward pass.
         reductions: the waves that reduce the unit's gradients after the pass, in order.
-        blocking: the waves of tensor-parallel operations, which run in order and end the pass.
+        blocking: the waves of tensor- and expert-parallel operations, which run in order and end the pass.
     """
 
     gathers: list[int]
@@ -127,6 +126,6 @@ def _classify_wave(wave: WaveOps) -> str:
         return "pass"
     if all(isinstance(op, (CollectiveOp, ComputeOp)) and op.purpose == "grad_reduce" for op in wave):
         return "reduction"
-    if all(isinstance(op, (CollectiveOp, ComputeOp)) and op.purpose in _BLOCKING for op in wave):
+    if all(isinstance(op, (CollectiveOp, ComputeOp)) and op.purpose in BLOCKED_PASSES for op in wave):
         return "blocking"
     return "rest"

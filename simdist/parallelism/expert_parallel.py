@@ -1,0 +1,56 @@
+"""The collectives on the mesh axis ``experts``, for plans of a model that is split as in :class:`ExpertSplit`.
+
+As in GShard (Lepikhin et al., arXiv 2006.16668), an all-to-all dispatches the tokens to their experts and another
+returns the outputs. Routing is assumed to be balanced, so all messages have one size. Like those of tensor parallelism,
+these collectives are unencoded, block the computation, and are recorded after it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from simdist.program import Axis
+from simdist.program.transfer_labels import EXPERT_BACKWARD, EXPERT_FORWARD, cached_label
+
+if TYPE_CHECKING:
+    from simdist.parallelism.job import Job
+    from simdist.parallelism.pass_order import SegmentPass
+
+#: The ledger's name for each dtype that is sent unchanged.
+CODEC_NAMES = {
+    torch.float64: "fp64",
+    torch.float32: "fp32",
+    torch.bfloat16: "bf16",
+    torch.float16: "fp16",
+    torch.int64: "int64",
+}
+#: Receivers first need the number of tokens for each expert, to allocate their buffers.
+_FORWARD_PARTS = "counts", "dispatch", "combine"
+
+
+async def exchange_tokens(job: Job, segment: SegmentPass) -> None:
+    """Issue the all-to-alls of a segment's forward pass."""
+    await _issue(job, segment, EXPERT_FORWARD, _FORWARD_PARTS)
+
+
+async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
+    """Issue the all-to-alls of a segment's backward pass, including those that it recomputes."""
+    recomputed = () if job.activation_checkpointing == "none" or segment.unit.root else _FORWARD_PARTS
+    await _issue(job, segment, EXPERT_BACKWARD, (*recomputed, "combine", "dispatch"))
+
+
+async def _issue(job: Job, segment: SegmentPass, purpose: str, parts: tuple[str, ...]) -> None:
+    split = job.task._expert_split
+    if split is None or segment.stretch is None:
+        return
+    if job.task.stretches and not job.task.stretches[segment.stretch].ends:  # once for each call of the unit
+        return
+    for layer in split.layers.get(segment.unit.name, ()):
+        for part in parts:
+            dtype = torch.int64 if part == "counts" else getattr(torch, job.computes_in)
+            numel = layer.experts if part == "counts" else layer.numel
+            label = cached_label(purpose, f"{segment.unit.name}:{part}", "packed", CODEC_NAMES[dtype])
+            x = torch.empty(split.size, -(-numel // split.size), dtype=dtype, device="meta")
+            await Axis.from_rank("experts", split.size, 0, label).all_to_all(x, split_dim=-2, concat_dim=-1)

@@ -1,0 +1,38 @@
+"""The model and the notes of a plan with ``mesh.experts``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from simdist.engines.dry_run import META
+from simdist.errors import InputError
+from simdist.scenario import Scenario
+from simdist.workloads.decoder import Decoder, DecoderTask
+from simdist.workloads.transformers import Transformers
+from simdist.workloads.workload import Task
+
+
+def build_expert_parallel_task(scenario: Scenario) -> Task:
+    """Return the part of the model that one worker of an expert-parallel group holds.
+
+    Raises:
+        InputError: if the model does not support expert parallelism.
+    """
+    workload = scenario.workload
+    size = scenario.mesh.experts
+    # A subclass that builds another task may have other layers.
+    if isinstance(workload, Decoder) and type(workload).build is Decoder.build:
+        return DecoderTask(workload, None, scenario.seed, scenario.torch_dtype, META, _experts=size)
+    if isinstance(workload, Transformers) and type(workload).build is Transformers.build:
+        return workload._trace(scenario.seed, scenario.torch_dtype, size)
+    raise InputError(
+        f"mesh.experts: got {size} with workload {workload.name!r}, which has no expert-parallel layout; expected 1, "
+        "a Hugging Face mixture of experts, or a preset such as qwen3-30b-a3b with your model's sizes. `simdist "
+        "launch` runs any script that routes its own tokens"
+    )
+
+
+def list_expert_parallel_notes(scenario: Scenario) -> Iterator[str]:
+    """Yield the caveats of a plan with expert parallelism."""
+    if scenario.mesh.experts > 1:
+        yield "mesh.experts: routing is assumed to be balanced, and the all-to-alls do not overlap with computation"
