@@ -52,6 +52,15 @@ class Aggregation(Settings, ABC):
         layouts = self.describe_state(False).items()
         return any(layout.startswith("mean") and name not in self.residuals for name, layout in layouts)
 
+    @property
+    def _spans_shards(self) -> bool:
+        """Whether a replica's workers compress each matrix together, so that :meth:`takes` gets its whole shape."""
+        return False
+
+    def _review_slicing(self, parts: int) -> list[str]:
+        """Return notes on reducing over replicas that each divide their matrices among so many workers."""
+        return []
+
     def check(self, axis: str) -> None:
         """Raise InputError if the method does not support this mesh axis."""
         if axis not in self.axes:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from simdist.compute_types import MatmulDtype, OpClass
 from simdist.program import Axis, Worker
+from simdist.program.placement import UNSPLIT, Placement
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,8 @@ class ReductionContext:
         step: step number, starting at 1.
         lr: scheduled learning rate of the parameter's optimizer.
         real: mask of the non-padding elements, in the layout of :meth:`flat`; None if there is no padding.
+        _full_shape, _dim: the parameter's shape before sharding, and the dimension that comes first in ``shape``.
+        _placement: how tensor and expert parallelism divide the parameter before that.
     """
 
     axis: Axis
@@ -38,6 +41,9 @@ class ReductionContext:
     step: int = 0
     lr: float = 0.0
     real: Tensor | None = None
+    _full_shape: tuple[int, ...] = ()
+    _dim: int = 0
+    _placement: Placement = UNSPLIT
 
     @property
     def key(self) -> str:

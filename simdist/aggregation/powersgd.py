@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
 from simdist.aggregation.compression import Compression, ReductionContext, compressions
+from simdist.aggregation.matrix_view import MatrixView
 from simdist.compute_types import to_matmul_dtype
+from simdist.errors import InputError
 from simdist.linalg.costs import householder_qr_cost
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.program.random import normal
@@ -35,13 +37,21 @@ class PowerSGDState(NamedTuple):
     step: Tensor
 
 
+class _StackState(NamedTuple):
+    """:class:`PowerSGDState` for a shard's own matrices of a stack, whose factors move with them to another mesh."""
+
+    error: Tensor
+    lefts: Tensor
+    rights: Tensor
+    step: Tensor
+
+
 @compressions.register("powersgd")
 class PowerSGD(Compression):
     """PowerSGD: all-reduces two rank-r factors instead of the gradient, with error feedback (arXiv 1905.13727).
 
     For the gradient G and residual e: ``D = G + e``; ``P = orth(mean D Q)``; ``Q = mean D^T P``; ``e = D - P Q^T``. The
-    optimizer receives ``P Q^T``. D is this worker's rows as an m x n matrix, with all dimensions after the first
-    flattened.
+    optimizer receives ``P Q^T``. ``matrices`` selects the m x n matrix D.
 
     Only the averaged factors are used, so all ranks get the same result, and e also captures any rounding of the
     factors.
@@ -49,7 +59,8 @@ class PowerSGD(Compression):
     Vectors are averaged normally, as are matrices that compress too little (``min_rate``) or are smaller than the rank.
 
     Bytes: On a ring of w ranks, each worker sends ``2 (w - 1)/w (m + n) r b`` bytes, where b is the element size of
-    ``wire.factors``.
+    ``wire.factors``. With ``matrices: whole``, each of F shards sends 1 / F of that, and ``(F - 1)/F (m + 2 n) r b`` to
+    the other shards.
 
     Deviations: ``start`` and ``alternate`` differ from the public code as described below. Reducing over ``shards``
     goes beyond the paper: P and Q of the full matrix are all-reduced instead of the reduce-scatter. Each worker then
@@ -69,6 +80,9 @@ class PowerSGD(Compression):
             less spread between residuals.
         error_feedback: keep the residual e; if false, the compression error is discarded.
         warm_start: start from the previous Q; if false, from a new Gaussian at every step.
+        matrices: with ``shard``, each worker factors its own rows, with all dimensions after the first flattened, so
+            that every shard sends a Q. With ``whole``, the shards factor each matrix together, and each expert of a
+            stack separately, which gives the same result for any number of shards. Only for ``compression.replicas``.
     """
 
     name: str = "powersgd"
@@ -78,12 +92,34 @@ class PowerSGD(Compression):
     alternate: bool = False
     error_feedback: bool = True
     warm_start: bool = True
+    matrices: Literal["shard", "whole"] = "shard"
 
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"matrices"})
     residuals: ClassVar[tuple[str, ...]] = ("error",)
 
     @property
     def step_pattern(self) -> StepPattern:
         return StepPattern(2 if self.alternate else 1, self.start)
+
+    @property
+    def _spans_shards(self) -> bool:
+        return self.matrices == "whole"
+
+    def _review_slicing(self, parts: int) -> list[str]:
+        if parts == 1 or self._spans_shards:
+            return []
+        line = (
+            f"compression.replicas: {self.name} factors each of the {parts} shards of a matrix on its own, so its "
+            "bytes grow with their number; compression.replicas.matrices=whole factors whole matrices, as published"
+        )
+        return [line]
+
+    def check(self, axis: str) -> None:
+        super().check(axis)
+        if axis == "shards" and self._spans_shards:
+            raise InputError(
+                "got matrices 'whole'; expected no such setting, because gradients are not yet sharded here"
+            )
 
     def takes(self, shape: tuple[int, ...]) -> bool:
         if len(shape) < 2:
@@ -92,47 +128,63 @@ class PowerSGD(Compression):
         sent = (m + n) * self.rank / (2 if self.alternate else 1)
         return self.rank <= min(m, n) and m * n > self.min_rate * sent
 
-    def init(self, link: ReductionContext, x: Tensor) -> PowerSGDState:
-        matrix = _as_matrix(x, link)
+    def _view(self, link: ReductionContext) -> MatrixView:
+        return MatrixView.from_parameter(link) if self._spans_shards else MatrixView.from_shard(link)
+
+    def init(self, link: ReductionContext, x: Tensor) -> Any:
+        view = self._view(link)
         alike = link.worker.ops.alike
         if self.alternate:
-            left, right = self._sample_factor(link, matrix, -2), alike(matrix.new_zeros(matrix.shape[-1], self.rank))
+            left = self._sample_factor(view, x, is_left=True)
+            right = alike(x.new_zeros(*view.batch, view.columns.length, self.rank))
         else:
-            left, right = alike(matrix.new_zeros(0, self.rank)), self._sample_factor(link, matrix, -1)
-        return PowerSGDState(matrix.clone(), left, right, torch.zeros((), dtype=torch.int64))
+            left = alike(x.new_zeros(0, self.rank))
+            right = self._sample_factor(view, x, is_left=False)
+        kind = _StackState if view.splits_batch else PowerSGDState
+        return kind(view.flatten(x).clone(), left, right, torch.zeros((), dtype=torch.int64))
 
-    def _sample_factor(self, link: ReductionContext, matrix: Tensor, side: int, step: int | None = None) -> Tensor:
-        """Sample a Gaussian factor along dimension ``side`` of ``matrix``, equal on all ranks, zero in padding rows."""
-        drawn = normal((matrix.shape[side], self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
-        factor: Tensor = link.worker.ops.alike(drawn.to(matrix))
-        if side == -2 and link.real is not None:
-            factor = torch.where(_as_matrix(link.shaped(link.real), link).any(-1, keepdim=True), factor, 0)
+    def _sample_factor(self, view: MatrixView, like: Tensor, is_left: bool, step: int | None = None) -> Tensor:
+        """Sample a Gaussian factor that is equal on all ranks and for all matrices, and zero in padding rows."""
+        link = view.link
+        length = (view.rows if is_left else view.columns).length
+        drawn = normal((length, self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
+        factor: Tensor = link.worker.ops.alike(drawn.to(like).expand(*view.batch, -1, -1).contiguous())
+        if is_left and link.real is not None and not self._spans_shards:
+            factor = torch.where(view.flatten(link.shaped(link.real)).any(-1, keepdim=True), factor, 0)
         return factor
 
-    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, PowerSGDState]:
-        matrix, step = _as_matrix(x, link), state.step + 1
+    async def mean(self, x: Tensor, state: Any, link: ReductionContext) -> tuple[Tensor, Any]:
+        step = state.step + 1
         if int(step) <= self.start:
             return await _plain_mean(x, link), state._replace(step=step)
-        target = matrix + state.error if self.error_feedback else matrix
-        await self._record_cost(target, int(step) - self.start, link)
-        left, right = await self._factors(target, state, int(step) - self.start, link)
-        directions = ((left != 0).any(-2) & (right != 0).any(-2)).sum(-1, keepdim=True)
-        nonzero = (matrix.amax((-2, -1)) > 0) | (matrix.amin((-2, -1)) < 0)
-        report_rank_loss(link.worker, [link.name], int(step), directions, self.rank, nonzero.unsqueeze(-1))
-        approximation = left @ right.mT
+        view = self._view(link)
+        old = PowerSGDState(*state) if view.splits_batch else state
+        gradient = view.flatten(x)
+        target = gradient + old.error if self.error_feedback else gradient
+        matrices = view.to_matrices(target)
+        await self._record_cost(matrices, int(step) - self.start, view)
+        left, right = await self._factors(matrices, old, int(step) - self.start, view)
+        if not view.batch:  # an expert's gradient has a low rank whenever it receives few tokens
+            directions = ((left != 0).any(-2) & (right != 0).any(-2)).sum(-1, keepdim=True)
+            nonzero = (gradient.amax((-2, -1)) > 0) | (gradient.amin((-2, -1)) < 0)
+            report_rank_loss(link.worker, [link.name], int(step), directions, self.rank, nonzero.unsqueeze(-1))
+        approximation = view.multiply(left, right)
         if link.real is not None:
             # If P is rank-deficient, QR completes it with directions that can extend into padding rows.
-            approximation = torch.where(_as_matrix(link.shaped(link.real), link), approximation, 0)
-        error = target - approximation if self.error_feedback else state.error
+            approximation = torch.where(view.flatten(link.shaped(link.real)), approximation, 0)
+        error = target - approximation if self.error_feedback else old.error
         result = approximation
         if link.scatter:
             result = link.axis.share(approximation.unflatten(-2, (link.axis.size, -1)), -3).squeeze(-3)
-        kept = _replace_zero_columns(left, state.left) if self.alternate else state.left
-        state = PowerSGDState(error, kept, _replace_zero_columns(right, state.right), step)
-        return result.reshape(*result.shape[:-2], *link.shape), state
+        kept = _replace_zero_columns(left, old.left) if self.alternate else old.left
+        kind = _StackState if view.splits_batch else PowerSGDState
+        state = kind(error, kept, _replace_zero_columns(right, old.right), step)
+        return result.reshape(*result.shape[: -view.dims], *link.shape), state
 
-    async def _record_cost(self, target: Tensor, step: int, link: ReductionContext) -> None:
+    async def _record_cost(self, target: Tensor, step: int, view: MatrixView) -> None:
         (m, n), rank, width = target.shape[-2:], self.rank, target.dtype.itemsize
+        link = view.link
+        count = math.prod(view.batch)
         format = to_matmul_dtype(target.dtype)
         if self.error_feedback:
             # Six passes: read gradient and residual, write their sum, read it and its approximation, write the
@@ -140,33 +192,35 @@ class PowerSGD(Compression):
             await link.passes(self.name, target, 6.0, 2)
         # D Q, D^T P and P Q^T (``alternate`` skips one of the first two). Each reads or writes the full matrix.
         products = 2 if self.alternate else 3
-        moved = products * (m * n + (m + n) * rank) * width
-        await link.compute(self.name, products * 2.0 * m * n * rank, moved, products, "products", format)
-        qr = householder_qr_cost(n if self.alternate and step % 2 == 0 else m, rank)
+        moved = count * products * (m * n + (m + n) * rank) * width
+        await link.compute(self.name, count * products * 2.0 * m * n * rank, moved, products, "products", format)
+        qr = householder_qr_cost((view.columns if self.alternate and step % 2 == 0 else view.rows).length, rank, count)
         await link.compute(self.name, qr.flops, qr.numbers * width, qr.kernels, "factorisation", format)
 
     async def _factors(
-        self, target: Tensor, state: PowerSGDState, step: int, link: ReductionContext
+        self, target: Tensor, state: PowerSGDState, step: int, view: MatrixView
     ) -> tuple[Tensor, Tensor]:
-        axis = link.axis
         by_left = self.alternate and step % 2 == 1
         previous = state.left if by_left else state.right
         if not self.warm_start:
-            previous = self._sample_factor(link, target, -2 if by_left else -1, step)
+            previous = self._sample_factor(view, target, by_left, step)
         if by_left:
             left = orthonormalize(previous)
         elif self.alternate:
             right = orthonormalize(previous)
-            return await axis.mean(target @ right, part="P", wire="factors"), right
+            return await view.average_left(target, right), right
         else:
-            left = orthonormalize(await axis.mean(target @ _rescale(previous), part="P", wire="factors"))
-        return left, await axis.mean(target.mT @ left, part="Q", wire="factors")
+            left = orthonormalize(await view.average_left(target, _rescale(previous)))
+        return left, await view.average_right(target, left)
 
     def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
-        return super().describe_state(scatter) | {"left": "mean_whole" if scatter else "rows", "right": "warm_start"}
+        layouts = super().describe_state(scatter)
+        if self._spans_shards:
+            return layouts | {"left": "warm_start", "right": "warm_start", "lefts": "rows", "rights": "rows"}
+        return layouts | {"left": "mean_whole" if scatter else "rows", "right": "warm_start"}
 
     def memory(self, state: Any, link: ReductionContext) -> dict[str, Tensor]:
-        return {"error": state.error.flatten(-2)} if self.error_feedback else {}
+        return {"error": state.error.flatten(-self._view(link).dims)} if self.error_feedback else {}
 
 
 def _rescale(q: Tensor) -> Tensor:
@@ -187,12 +241,6 @@ def _replace_zero_columns(new: Tensor, old: Tensor) -> Tensor:
     communication.
     """
     return torch.where((new != 0).any(-2, keepdim=True), new, old)
-
-
-def _as_matrix(x: Tensor, link: ReductionContext) -> Tensor:
-    """View a gradient as one matrix; in a reduce-scatter, the ranks' slices are concatenated along the rows."""
-    rows = x.flatten(-len(link.shape) + 1) if len(link.shape) > 2 else x
-    return rows.flatten(-3, -2) if link.scatter else rows
 
 
 async def _plain_mean(x: Tensor, link: ReductionContext) -> Tensor:

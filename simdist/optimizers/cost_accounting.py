@@ -13,7 +13,7 @@ from simdist.errors import InputError
 from simdist.linalg.blockwise import has_blocks
 from simdist.linalg.costs import Cost
 from simdist.optimizers.base import Closure, StepInputs
-from simdist.optimizers.param_groups import Assignment
+from simdist.optimizers.param_groups import Assignment, stays_in_replica
 from simdist.program import Worker
 from simdist.program.program import Donation
 from simdist.program.purity_checks import check_purity, isolate_inputs
@@ -92,11 +92,13 @@ async def apply_update(
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see
             :func:`simdist.program.purity_checks.check_purity`).
     """
+    if stays_in_replica(a.rule, a._placement):
+        worker = worker.within("shards")
     new, new_state = x, None
     if a._slices is not None and a._slices.form == "owners":
         tensor = a._placement.make_tensor_axis(worker)
         await a._slices.exchange(tensor, x, "momentum")
-        new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker.within("shards"))
+        new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
         await a._slices.exchange(tensor, x, "update")
     elif donation is not None:
         used, donation.used = donation.used, True  # set first, in case of an interrupt

@@ -178,13 +178,21 @@ def stacks(
         groups.setdefault((chosen, tuple(parameter.shape), decay, hidden, dim, placement), []).append(parameter.name)
     assignments = []
     for (chosen, shape, decay, _, dim, placement), names in groups.items():
-        own = placement.restrict_mesh(mesh)
+        own = placement.restrict_mesh(MeshShape(1, mesh.shards) if stays_in_replica(chosen, placement) else mesh)
         size = _count_batch(chosen, shape, own, dim, placement) if batched and chosen.by_matrix else len(names)
         for first in range(0, len(names), size):
             a = _assignment(chosen, tuple(names[first : first + size]), shape, decay, own, skips, dim)
             a = replace(a, _placement=placement)
             assignments.append(_assign_slices(a, placement.join_slices(shape), own, dim) if placement.tensor > 1 else a)
     return tuple(assignments)
+
+
+def stays_in_replica(rule: Rule, placement: Placement) -> bool:
+    """Return whether every replica repeats the owners' work, as under HSDP, even if a parameter has one shard.
+
+    Owners in other replicas would send their results over the slower links.
+    """
+    return placement != UNSPLIT and rule._tensor_form == "owners"
 
 
 def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
@@ -250,9 +258,7 @@ def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: 
     assert form is not None
     size = a._placement.tensor
     if form == "owners":
-        # Owners in other replicas would send their results over the slower links.
-        within = MeshShape(1, mesh.shards)
-        stack = _assignment(a.rule, a.parameters[::size], shape, a.stack.decay, within, a.stack.skips, dim).stack
+        stack = _assignment(a.rule, a.parameters[::size], shape, a.stack.decay, mesh, a.stack.skips, dim).stack
     else:
         m, n = shape[-2:] if a._placement.tensor_dim == -1 else reversed(shape[-2:])
         count = _padded(len(a.stack.names), size)

@@ -76,6 +76,8 @@ class Reduction:
         mesh = piece._placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
+        if method._spans_shards:
+            return piece.synced and method.takes(piece._placement.join_slices(piece.full_shape)[-2:])
         rows = piece.rows * (mesh.shards if axis == "shards" else 1)
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
@@ -311,7 +313,8 @@ class Reduction:
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
         lr = self.lr(piece.name, step) if step else 0.0
         real = None if like is None else self._real(axis, piece, worker, like)
-        return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real)
+        origin = piece.full_shape, piece.dim, piece._placement
+        return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
         """Log the norm of a compressor's state, such as its error-feedback residual, and its spread over workers."""

@@ -181,11 +181,19 @@ class Job:
             stretches=task.stretches,
             decay_of=self.decay_of,
             skips=task.skips,
-            gradient_sync="once" if self.compressions.whole or self.clips_before_averaging else self.gradient_sync,
+            gradient_sync=self._select_gradient_sync(),
             batched=self.batched,
             shard_dims=self.shard_dims,
             sharding=self.sharding,
         )
+
+    def _select_gradient_sync(self) -> GradientSync | None:
+        if self.compressions.whole or self.clips_before_averaging:
+            return "once"
+        # Collectives within a replica that wait for the other replicas would hold up those of the backward pass.
+        method = self.compressions.replicas
+        is_divided = self.mesh.shards > 1 or self.task.tensor_split is not None
+        return self.gradient_sync or ("once" if method and method._spans_shards and is_divided else None)
 
     def decay_of(self, name: str) -> float | None:
         """Return the weight decay that ``weight_decay_groups`` assigns to a parameter, or None without a match."""

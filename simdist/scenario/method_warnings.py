@@ -41,6 +41,8 @@ def find_method_deviations(scenario: Scenario, job: Job) -> list[str]:
         rules = {a.rule.name: a.rule for a in layout.assignments if not compressed.isdisjoint(a.parameters)}
         lines += [*_check_optimizer(axis, method, rules.values()), *_check_codec_only(axis, method)]
         lines += _check_attackers(axis, method, job)
+        if axis == "replicas":
+            lines += method._review_slicing(job.mesh.shards * scenario.mesh.tensor)
     if uncompressed_axes and scenario.wire.grads is not None:
         lines += _check_error_feedback(scenario, job, uncompressed_axes)
     codec = get_cached_codec(scenario.codecs["params"])

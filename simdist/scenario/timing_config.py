@@ -53,8 +53,8 @@ class MeshSettings(Settings):
         gradient_sync: when gradients are averaged across replicas. ``by_unit`` averages each unit after its backward
             pass, overlapping with the remaining units (as in DDP and FSDP2's HSDP). ``once`` averages all units
             together after the backward pass, crossing the slow links once. Null selects ``once`` if the optimizer
-            synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP only shards), and
-            ``by_unit`` otherwise.
+            synchronizes replicas through low-rank factors (as in microsoft/dion, where FSDP only shards) or
+            shards compress whole matrices together, and ``by_unit`` otherwise.
         matrix_batches: how a matrix optimizer batches its work. Null processes all matrices at once and sends their
             factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
             batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches

@@ -85,6 +85,32 @@ def test_bytes_equal_the_closed_form(sequence_parallel, checkpointing, recompute
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("replicas", "shards", "tensor", "fraction", "recorded"),
+    [(1, 2, 4, 0.5, 272384), (1, 4, 2, 0.25, 94080), (2, 2, 2, 0.25, 123904)],
+)
+def test_dion_sends_what_its_authors_code_sends(replicas, shards, tensor, fraction, recorded):
+    """``recorded`` is the bytes per rank of a step of microsoft/dion 0a059a4 on these matrices, under ``launch``."""
+    dion = {"name": "dion", "lr": 0.01, "rank_fraction": fraction, "left_factor": "rcqr"}
+    sent = make_plan(tensor, mesh__replicas=replicas, mesh__shards=shards, workload__depth=4, optimizer=dion).sent
+    # That code averages one factor on both shards, and the other on both slices.
+    between = 2 * sent.get(("optimizer", "replicas"), 0)
+    assert sent["optimizer", "shards"] + sent["optimizer", "tensor"] + between == recorded
+
+
+@pytest.mark.slow
+def test_muon_orthogonalizes_each_whole_matrix_once_in_a_replica():
+    settings = {"optimizer": {"name": "muon", "lr": 0.01}, "workload__depth": 4, "mesh__replicas": 2}
+    split = make_plan(2, mesh__shards=2, **settings)
+    shard = 4 * 4 * 3 * WIDTH * (WIDTH + HIDDEN) / 4
+    sent = {axis: size for (purpose, axis), size in split.sent.items() if purpose == "optimizer"}
+    assert sent == {"tensor": shard, "shards": shard}
+    assert split.flops["optimizer"] == pytest.approx(
+        make_plan(1, mesh__shards=4, **settings).flops["optimizer"], rel=1e-3
+    )
+
+
+@pytest.mark.slow
 def test_query_and_key_norms_sum_their_gradients_without_sequence_parallelism():
     planned = make_plan(2, workload__qk_norm=True, workload__head_dim=6, mesh__sequence_parallel=False)
     assert planned.sent["grad_reduce", "tensor"] == DEPTH * 2 * 6 * 2
@@ -161,7 +187,7 @@ def test_a_plans_folder_retimes_like_a_new_plan(changes, tmp_path):
         (4, {"workload__hidden": 66}, "mesh.tensor: got 4 with workload.hidden 66"),
         (4, {"workload__context": 6}, "mesh.tensor: got 4 with workload.context 6"),
         (4, {"mesh__stages": 2, "mesh__shards": 64, "accumulate": 64, "workload__depth": 64}, "mesh, accumulate"),
-        (2, {"workload__experts": 4, "workload__active_experts": 2}, "mesh.tensor: got 2 .*router"),
+        (2, {"optimizer": {"name": "dion2", "lr": 0.01}}, "mesh.tensor: got 2 with optimizer 'dion2'"),
         (2, {"workload": "byte_gpt"}, "mesh.tensor: got 2 with workload 'byte_gpt'"),
         pytest.param(2, {"schedule": "subspace", "mesh__stages": 2}, "mesh.tensor: got 2", marks=pytest.mark.slow),
     ],
