@@ -44,14 +44,14 @@ class MatrixView:
 
     Attributes:
         batch: the shape of this worker's part of the stack; empty for a single matrix.
-        splits_batch: whether each shard has other matrices of the stack, rather than other rows of all.
+        sharded: the dimension of ``[*batch, rows, columns]``, from the end, that the gradient has first.
     """
 
     link: ReductionContext
     rows: MatrixSide
     columns: MatrixSide
     batch: tuple[int, ...] = ()
-    splits_batch: bool = False
+    sharded: int = -2
 
     @classmethod
     def from_shard(cls, link: ReductionContext) -> MatrixView:
@@ -61,7 +61,7 @@ class MatrixView:
 
     @classmethod
     def from_parameter(cls, link: ReductionContext) -> MatrixView:
-        """View a shard as a block of its parameter's last two dimensions, transposed if the last one is sharded."""
+        """View a shard as a block of its parameter's last two dimensions."""
         shape = link._placement.join_slices(link._full_shape or link.shape)
         sharded = link._dim - len(shape)
         splits = (
@@ -70,10 +70,16 @@ class MatrixView:
         )
         rows, columns = (
             MatrixSide(shape[side], tuple(axis for dim, axis in splits if dim == side and axis.size > 1))
-            for side in ((-1, -2) if sharded == -1 else (-2, -1))
+            for side in (-2, -1)
         )
-        splits_batch = sharded < -2
-        return cls(link, rows, columns, link.shape[:-2] if splits_batch else link.shape[1:-1], splits_batch)
+        if sharded < -2:  # the order of the batch dimensions does not matter
+            return cls(link, rows, columns, link.shape[:-2], -len(shape))
+        return cls(link, rows, columns, link.shape[1:-1], sharded)
+
+    @property
+    def splits_batch(self) -> bool:
+        """Whether each shard has other matrices of the stack, rather than other parts of all."""
+        return self.sharded < -2
 
     @property
     def dims(self) -> int:
@@ -89,12 +95,12 @@ class MatrixView:
 
     def to_matrices(self, x: Tensor) -> Tensor:
         """Return a result of :meth:`flatten` as ``[..., *batch, rows, columns]``."""
-        return x.movedim(-self.dims, -2) if self.batch and not self.splits_batch else x
+        return x.movedim(-self.dims, self.sharded)
 
     def multiply(self, left: Tensor, right: Tensor) -> Tensor:
         """Return this worker's block of the product of two whole factors, in the layout of :meth:`flatten`."""
         product = self.rows.select_local(left) @ self.columns.select_local(right).mT
-        return product.movedim(-2, -self.dims).contiguous() if self.batch and not self.splits_batch else product
+        return product.movedim(self.sharded, -self.dims).contiguous()
 
     async def average_left(self, matrices: Tensor, right: Tensor) -> Tensor:
         """Return the whole factor ``P = mean D Q``, given this worker's blocks of D."""

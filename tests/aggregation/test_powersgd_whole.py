@@ -47,8 +47,9 @@ def test_stacked_experts_do_not_depend_on_the_sharding(engine, alternate):
 
 def test_bytes_equal_the_closed_form():
     sent = plan(BASE).sent
-    assert sent["grad_reduce", "replicas"] == 4 * (12 + 8) * 2 / 4
-    assert sent["grad_reduce", "shards"] == 4 * 3 / 4 * (12 * 8 + (12 + 2 * 8) * 2)
+    bias = 12
+    assert sent["grad_reduce", "replicas"] == 4 * ((12 + 8) * 2 + bias) / 4
+    assert sent["grad_reduce", "shards"] == 4 * 3 / 4 * (12 * 8 + bias + (12 + 2 * 8) * 2)
 
 
 @pytest.mark.parametrize("factors", ["bf16", "int8"])

@@ -2,34 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any
 
 import torch
+from torch import Tensor
+from torch.nn.utils import parametrize
 
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 
 
 @contextmanager
 def support_meta_device(device: torch.device) -> Iterator[None]:
-    """Allow grouped matmuls and disabled autocast regions, if ``device`` is the meta device. It may be nested."""
-    with grouped_mm_in_any_dtype(device), _allow_disabling_autocast() if device.type == "meta" else nullcontext():
+    """Support grouped matmuls and PEFT's adapters for experts, if ``device`` is the meta device. It may be nested."""
+    with grouped_mm_in_any_dtype(device), ExitStack() as undo:
+        for owner, name, wrap in _WRAPPERS if device.type == "meta" else ():
+            original = getattr(owner, name)
+            undo.callback(setattr, owner, name, original)
+            setattr(owner, name, wraps(original)(wrap(original)))
         yield
 
 
-@contextmanager
-def _allow_disabling_autocast() -> Iterator[None]:
-    """Accept ``torch.autocast(x.device.type, enabled=False)``, as in PEFT's adapters for experts, for a meta ``x``."""
-    original = torch.autocast.__init__
+def _allow_disabling_autocast(original: Callable[..., None]) -> Callable[..., None]:
+    """Accept ``torch.autocast(x.device.type, enabled=False)`` for a meta tensor ``x``."""
 
-    @wraps(original)
     def init(self: Any, device_type: str, dtype: Any = None, enabled: bool = True, *args: Any, **kwargs: Any) -> None:
         original(self, "cpu" if device_type == "meta" and not enabled else device_type, dtype, enabled, *args, **kwargs)
 
-    torch.autocast.__init__ = init  # type: ignore[method-assign]  # autocast has no hook for further devices
-    try:
-        yield
-    finally:
-        torch.autocast.__init__ = original  # type: ignore[method-assign]  # as above
+    return init
+
+
+def _skip_self_assignment(original: Callable[..., None]) -> Callable[..., None]:
+    """Keep a parameter's version when it gets a parametrization, because a new one would count as a modification."""
+
+    def assign(dest: Tensor, src: Tensor) -> None:
+        if not (dest is src and dest.is_meta):
+            original(dest, src)
+
+    return assign
+
+
+_WRAPPERS = (torch.autocast, "__init__", _allow_disabling_autocast), (parametrize, "_maybe_set", _skip_self_assignment)

@@ -68,7 +68,7 @@ def test_unsharded_experts_accumulate_their_gradients_in_place():
 @pytest.mark.parametrize("candidate", CANDIDATES, ids=lambda one: one.label)
 def test_bytes_between_replicas_do_not_depend_on_the_layout(candidate, shards, experts, tensor):
     def count_sent(**mesh):
-        sizes = {"workload.width": 512, "workload.hidden": 512, "workload.depth": 8, "mesh.replicas": 2}
+        sizes = {"workload.width": 512, "workload.hidden": 2048, "workload.depth": 8, "mesh.replicas": 2}
         scenario = override(MOE, {**sizes, **candidate.settings, **{f"mesh.{key}": n for key, n in mesh.items()}})
         scenario = override(
             scenario, {"schedule.every": 1, "schedule.delay": 0} if hasattr(scenario.schedule, "delay") else {}
@@ -80,7 +80,7 @@ def test_bytes_between_replicas_do_not_depend_on_the_layout(candidate, shards, e
 
     # Every tensor-parallel worker sends the norms and routers.
     expected = count_sent(shards=1, experts=1, tensor=1)
-    assert count_sent(shards=shards, experts=experts, tensor=tensor) == pytest.approx(expected, rel=0.04)
+    assert count_sent(shards=shards, experts=experts, tensor=tensor) == pytest.approx(expected, rel=0.02)
 
 
 @pytest.mark.slow
