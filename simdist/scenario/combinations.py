@@ -61,8 +61,12 @@ def _describe_buffers(scenario: Any, job: Job) -> str:
     return f"whose buffer {min(buffers)!r} changes during training" if (buffers := job.task.buffers()) else ""
 
 
-def _has_matrix_outer(scenario: Any, job: Job) -> bool:
-    return job.rule.elementwise and not scenario.schedule.averages("replicas", job).rule.elementwise
+def _updates_slices(rule: Any) -> bool:
+    return rule.elementwise or rule._tensor_form is not None
+
+
+def _has_unsliced_outer(scenario: Any, job: Job) -> bool:
+    return _updates_slices(job.rule) and not _updates_slices(scenario.schedule.averages("replicas", job).rule)
 
 
 _OUTER, _COMPRESSION = "schedule.outer schedule.diloco.outer schedule.server", "compression.replicas compression.shards"
@@ -107,8 +111,12 @@ FEATURES = {
     "stateful_server": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
     "no_betas": _optimizer("without betas", lambda x: getattr(x.unwrap(), "betas", None) is None),
     "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
+    "unsliced_optimizer": _optimizer("without a tensor-parallel form", lambda x: not _updates_slices(x.unwrap())),
     "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
-    "sliced_outer": Feature("mesh.tensor", "with an outer optimizer that is not elementwise", in_job=_has_matrix_outer),
+    "experts": Feature("mesh.experts", in_job=lambda _, job: job.task._expert_split),
+    "sliced_outer": Feature(
+        "mesh.tensor", "with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
+    ),
     "checkpoint.every": Feature("checkpoint.every", in_job=lambda *_: True),
     "buffers": Feature("workload", "with changing buffers, as in batch norm", in_job=_describe_buffers),
     "early_clipping": Feature(
@@ -121,7 +129,7 @@ REQUIREMENTS = (
     ("differs", True, "evaluation.of", "trains one shared model"),
     ("differs", False, "modes", "synchronizes parameters, but not the state from which those for evaluation follow"),
     ("sends_changes", True, "wire.outer", "sends no parameter changes"),
-    ("supports_stages", True, "stages tensor", "needs the whole model on each replica"),
+    ("supports_stages", True, "stages tensor experts", "needs the whole model on each replica"),
     ("uniform", True, "lockstep", "makes different requests on different workers"),
     ("timeless", True, "stacked overlap compute.profile", "depends on the order in which messages arrive"),
     ("resumable", True, "checkpoint.every", "cannot be checkpointed, because it sets resumable or lockstep to False"),
@@ -136,6 +144,7 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("resharding", "kept_params"): "workers keep the whole parameters",
     ("stages", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("tensor", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
+    ("experts", "privacy"): "no worker has an example's whole gradient to clip, as it does with mesh.shards",
     ("privacy", "buffers"): "neither clipping nor noise covers buffers, which GroupNorm and LayerNorm do without",
     ("closure", "stages"): "only the last stage has the loss",
     ("closure", "privacy"): "neither clipping nor noise covers the loss and its Hessian",
@@ -144,7 +153,7 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("unequal_lockstep",): "a variable-length codec's payloads differ between process groups or stacked workers",
     ("by_unit", "whole"): "the aggregator needs the gradients of all units at once",
     ("by_unit", "early_clipping"): "a replica's whole gradient must be clipped before any of it is averaged",
-    ("tensor", "matrix_optimizer"): "the update needs whole matrices, and a worker has only slices",
+    ("tensor", "unsliced_optimizer"): "only elementwise optimizers, Muon, NorMuon, Dion and Orth-Dion update slices",
     ("sliced_outer",): "the update of schedule.outer needs whole matrices, and a worker has only slices",
 }
 #: Settings that must be null once a key changes.

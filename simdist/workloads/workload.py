@@ -24,8 +24,10 @@ from simdist.errors import InputError
 from simdist.pass_operators import PassOperators
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
+from simdist.program.placement import UNSPLIT, Placement
 from simdist.registry import Registry
 from simdist.settings import Settings
+from simdist.workloads.expert_split import ExpertSplit
 from simdist.workloads.residual_stream import ResidualStream
 from simdist.workloads.stages import Layer, LayerStage, Stage
 from simdist.workloads.tensor_split import TensorSplit
@@ -55,6 +57,7 @@ class ParamSpec:
         reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
             not change.
         always: False if some batches produce no gradient for the parameter.
+        _placement: How ``mesh.tensor`` and ``mesh.experts`` divide it, in which case ``shape`` is that of one part.
     """
 
     name: str
@@ -63,6 +66,7 @@ class ParamSpec:
     trained: bool = True
     reached: bool = True
     always: bool = True
+    _placement: Placement = field(default=UNSPLIT, repr=False)
 
     @property
     def moves(self) -> bool:
@@ -152,6 +156,7 @@ class Task(LegacyTask, ABC):
         differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
+        _expert_split: The same under expert parallelism.
     """
 
     units: tuple[Unit, ...]
@@ -169,6 +174,7 @@ class Task(LegacyTask, ABC):
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
+    _expert_split: ExpertSplit | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -61,7 +62,7 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
         yield {"network.window": "1GiB"}
     if bottleneck.limit != "waiting" and bottleneck.traffic:
         largest = bottleneck.traffic[0]
-        if largest.axis == "shards":
+        if largest.axis in ("shards", "expert_shards", "experts"):
             yield from _list_smaller_shard_groups(scenario)
         if bottleneck.limit != "latency":
             yield from _list_smaller_messages(scenario, largest.purpose, largest.axis)
@@ -80,23 +81,29 @@ def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
     hosts = topology.hosts_needed(scenario.workers)
     groups, remainder = divmod(len(topology.clusters(hosts)), mesh.replicas * mesh.stages)
     if groups > 1 and not remainder and mesh.shards % groups == 0:
-        yield {"mesh.replicas": mesh.replicas * groups, "mesh.shards": mesh.shards // groups}
+        shards = mesh.shards // groups
+        experts = {"mesh.experts": math.gcd(mesh.experts, shards)} if shards % mesh.experts else {}
+        yield {"mesh.replicas": mesh.replicas * groups, "mesh.shards": shards, **experts}
 
 
 def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Iterator[dict[str, Any]]:
     """Yield changes that shrink the messages of a ledger purpose on a mesh axis."""
     compression = scenario.compression.replicas
+    is_divided = scenario.mesh.shards * scenario.mesh.tensor > 1
+    whole = {"compression.replicas.matrices": "whole"} if is_divided else {}
     if purpose == "optimizer":
         yield from _list_lower_ranks("optimizer", scenario.optimizer)
     elif purpose.startswith("activation"):
         yield {"wire.activations": "int8", "wire.activation_grads": "int8"}
     elif axis == "replicas" and compression is not None:
+        if whole and getattr(compression, "matrices", None) == "shard":
+            yield whole
         yield from _list_lower_ranks("compression.replicas", compression)
     elif purpose == "outer_sync":
         yield {"wire.outer": "int8"}
     elif purpose == "grad_reduce":
         if axis == "replicas":
-            yield {"compression.replicas.name": "powersgd", "compression.replicas.rank": 32}
+            yield {"compression.replicas.name": "powersgd", "compression.replicas.rank": 32, **whole}
         yield {"wire.grads": "bf16"}
 
 
