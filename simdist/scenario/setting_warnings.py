@@ -62,7 +62,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *review_clipping(inner),
         *_note_auxiliary(scenario.optimizer.unwrap(), updated),
         *_note_compression(scenario, job),
-        *_note_stages(scenario, job),
+        *_note_stages(scenario, job, planned),
         *_note_prerequisites(scenario),
         *_note_mesh(scenario, inner),
         *find_method_deviations(scenario, job),
@@ -104,7 +104,7 @@ def _note_repeats(scenario: Scenario, task: Task) -> Iterator[str]:
         )
 
 
-def _note_stages(scenario: Scenario, job: Job) -> Iterator[str]:
+def _note_stages(scenario: Scenario, job: Job, planned: bool) -> Iterator[str]:
     stages, micros = scenario.mesh.stages, scenario.accumulate
     if job.stages and job.stages[0].in_flight < stages:
         yield (
@@ -113,6 +113,8 @@ def _note_stages(scenario: Scenario, job: Job) -> Iterator[str]:
         )
     if job.stages and scenario.mesh.shards > 1 and scenario.mesh.reshard_after_forward is False:
         yield "mesh.reshard_after_forward: false has no effect because stages keep their parameters by default"
+    if job.stages and scenario.mesh.shards > 1 and scenario.mesh.sharding != "full" and not planned:
+        yield "mesh.sharding: stages gather once per step anyway, so this saves only the gathers of frozen parameters"
     if job.stages and job.compressions.whole:
         yield f"compression.replicas: each of the {stages} stages compares only its own gradients"
 

@@ -81,6 +81,6 @@ def test_a_run_resumes_on_ray_to_the_bit(cluster, tmp_path):
     chosen = build_scenario({**METHODS["orth_dion"], **LAYOUTS["zero2"], "lr_schedule.shape": "constant"})
     whole = simdist.run(chosen, out=tmp_path / "whole")
     simdist.run(override(chosen, {"steps": 1, "checkpoint.every": 1}), out=tmp_path / "part")
-    resumed = simdist.resume(tmp_path / "part", {"steps": 2, "engine.name": "ray"})
+    resumed = simdist.resume(tmp_path / "part", steps=2, settings={"engine.name": "ray"})
     for key in ("params_sha256", "ledger_sha256", "simulated_seconds"):
         assert resumed.summary[key] == whole.summary[key]

@@ -58,6 +58,7 @@ def _describe_layout(run: Any) -> dict[str, Any]:
         settings["accumulate_sync"] = "every" if run.accumulate > 1 else "last"
     elif run.zero and workers > 1:
         settings["mesh.sharding"] = "optimizer" if run.zero == 1 else "gradients"
+    settings["mesh.experts"] = run.ep
     if run.grad_dtype == "bf16":
         settings["wire.grads"] = "bf16"
     if run.precision == "fp8":

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -101,33 +101,45 @@ class LayoutSearch:
             return found
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # these would concern settings that the user did not give
-            for tensor in self._list_sizes(scenario, "tensor"):
+            for tensor in self._list_tensor_sizes(scenario):
                 before = _find_least_seconds(found)
-                for mesh in self._list_meshes(scenario, tensor):
-                    with suppress(InputError):  # the model or method does not support this mesh
-                        found += self._time_mesh(scenario, mesh, _find_least_seconds(found) / MIN_GAIN)
+                found += self._time_expert_sizes(scenario, tensor, before)
                 # Each further split adds blocking transfers, so after one without gain, only its memory could pay.
                 is_short_of_memory = all("activation_checkpointing" in fit.settings for fit in found)
                 if tensor > 1 and not is_short_of_memory and _find_least_seconds(found) * MIN_GAIN > before:
                     break
         return sorted(found, key=_rank_layout)
 
-    def _list_sizes(self, scenario: Scenario, axis: str) -> list[int]:
-        """Return the sizes to try for a mesh axis that takes its workers from the shards, in increasing order."""
+    def _list_tensor_sizes(self, scenario: Scenario) -> list[int]:
         # The shares of unequal GPUs are whole examples of the given batch per worker.
-        has_shares = axis == "tensor" and any(group.batch_share < 1 for group in scenario.compute.groups)
-        if f"mesh.{axis}" in self.fixed or has_shares:
-            return [getattr(scenario.mesh, axis)]
-        available = math.gcd(scenario.mesh.shards, get_server_size(scenario))
-        return [size for size in range(1, available + 1) if available % size == 0]
+        if "mesh.tensor" in self.fixed or any(group.batch_share < 1 for group in scenario.compute.groups):
+            return [scenario.mesh.tensor]
+        return _list_divisors(math.gcd(scenario.mesh.shards, get_server_size(scenario)))
 
-    def _list_meshes(self, scenario: Scenario, tensor: int) -> Iterator[dict[str, Any]]:
+    def _list_expert_sizes(self, scenario: Scenario, tensor: int) -> list[int]:
         mesh = scenario.mesh
+        params = (param for unit in self._simulators.get_task(scenario).units for param in unit.params)
+        if "mesh.experts" in self.fixed or not any(len(param.shape) == 3 for param in params):  # stacked experts
+            return [mesh.experts]
+        in_server = math.gcd(mesh.shards * mesh.tensor, get_server_size(scenario))
+        return _list_divisors(max(1, in_server // tensor))
+
+    def _time_expert_sizes(self, scenario: Scenario, tensor: int, to_beat: float) -> list[MemoryFit]:
+        """Return the timed layouts with a tensor size, from the largest expert size down to one past the best."""
         split = {}
-        if tensor != mesh.tensor:
-            split = {"mesh.shards": mesh.shards // tensor, "mesh.tensor": tensor}
+        if tensor != scenario.mesh.tensor:
+            split["mesh.shards"] = scenario.mesh.shards // tensor
+            split["mesh.tensor"] = tensor
             split["accumulate"] = scenario.accumulate * tensor
-        yield split
+        found: list[MemoryFit] = []
+        for experts in reversed(self._list_expert_sizes(scenario, tensor)):
+            mesh = split if experts == scenario.mesh.experts else {**split, "mesh.experts": experts}
+            before = _find_least_seconds(found)
+            with suppress(InputError):  # the model or method does not support this mesh
+                found += self._time_mesh(scenario, mesh, min(before, to_beat) / MIN_GAIN)
+                if found and _find_least_seconds(found) == before:
+                    break
+        return found
 
     def _time_mesh(self, scenario: Scenario, mesh: dict[str, Any], limit: float) -> list[MemoryFit]:
         probe = probe_memory(override(scenario, {**mesh, "steps": 1}), self._simulators)
@@ -142,6 +154,10 @@ def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | N
     if scenario.compute.smallest.memory_bytes is None:
         return "the device's memory is not known; set compute.memory"
     return None if knows_activations else "the memory of the workload's activations is not known"
+
+
+def _list_divisors(number: int) -> list[int]:
+    return [size for size in range(1, number + 1) if number % size == 0]
 
 
 def _is_changed(scenario: Scenario, key: str) -> bool:

@@ -61,6 +61,11 @@ def test_no_layout_with_room_in_memory_is_clearly_faster(settings):
     assert best.step_seconds <= MIN_GAIN**2 * fastest
 
 
+def test_experts_stay_in_place_if_their_weights_outweigh_the_tokens():
+    scenario = build_scenario({"workload.experts": 8, "workload.active_experts": 1, "workload.context": 256})
+    assert search(scenario, ["mesh.tensor"])[1].settings["mesh.experts"] == 2
+
+
 def test_the_search_keeps_what_the_user_has_set():
     slow = {"workload.context": 512, "network.server_bandwidth": "50Gbit/s", "activation_checkpointing": "full"}
     scenario = build_scenario(slow)
