@@ -13,15 +13,16 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+import torch
 from torch import Tensor
 
 from simdist.exchange.partial_sums import average_partial_sums
 from simdist.linalg.costs import matmul_cost
 from simdist.linalg.sketched_qr import sketch_rows
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.optimizers.low_rank.left_factor import left_factor_cost
+from simdist.optimizers.low_rank.left_factor import LeftFactorName, left_factor_cost
 from simdist.optimizers.low_rank.right_factor import (
     RIGHT_FACTORS,
     ExactFactorMethod,
@@ -29,12 +30,24 @@ from simdist.optimizers.low_rank.right_factor import (
     RightFactorSettings,
 )
 from simdist.optimizers.low_rank.sharded_qr import StackLayout, to_statistic_dtype
+from simdist.optimizers.low_rank.variant import LowRankVariant
 from simdist.optimizers.stack import Stack
 from simdist.optimizers.tensor_slices import TensorForm
-from simdist.program import Axis, Worker
+from simdist.program import Axis, MeshShape, Worker
 
-if TYPE_CHECKING:
-    from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+
+class LowRankRule(Protocol):
+    """The part of :class:`~.power_iteration.LowRankOptimizer` that determines a step's requests."""
+
+    @property
+    def left_factor(self) -> LeftFactorName: ...
+    @property
+    def cqr_warmup(self) -> int: ...
+    def plan(self) -> LowRankVariant: ...
+    def low_rank(self, shape: tuple[int, ...]) -> int: ...
+    def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool: ...
+    def multiplies_in(self, x: Tensor) -> torch.dtype: ...
+    def _should_average_buffers(self, stack: Stack, step: int) -> bool: ...
 
 
 def select_form(choice: RightFactorSettings) -> TensorForm:
@@ -42,7 +55,7 @@ def select_form(choice: RightFactorSettings) -> TensorForm:
     return "owners" if isinstance(RIGHT_FACTORS[choice.right_factor], ExactFactorMethod) else "factors"
 
 
-async def simulate_step(rule: LowRankOptimizer, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Any:
+async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Any:
     """Issue the requests of one step on the meta tensor ``x`` [matrices, m/F, n/T], and return the next state."""
     tensor = Axis.from_rank("tensor", stack._slices, 0, worker.mesh.workers.label)
     replicas = (worker if rule.syncs_replicas(stack.shape, stack.mesh) else worker.within("shards")).mesh.replicas
@@ -75,7 +88,7 @@ async def simulate_step(rule: LowRankOptimizer, stack: Stack, x: Tensor, state: 
     return state._replace(step=state.step + 1)
 
 
-async def _simulate_left_factor(rule: LowRankOptimizer, p: Tensor, step: int, tensor: Axis) -> None:
+async def _simulate_left_factor(rule: LowRankRule, p: Tensor, step: int, tensor: Axis) -> None:
     """Issue the collectives that orthonormalize ``p`` [matrices, n/T, r]. Each small factorization has one owner."""
     count, rows, rank = p.shape
     if rule.left_factor == "householder" or rows * tensor.size <= rank:

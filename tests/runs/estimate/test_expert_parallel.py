@@ -84,7 +84,7 @@ def test_bytes_between_replicas_do_not_depend_on_the_layout(candidate, shards, e
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stages", [1, 2])
+@pytest.mark.parametrize("stages", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_shortcuts_and_retiming_give_the_time_of_a_new_plan(stages, tmp_path):
     network = {"topology": "two-level", "island_size": 2, "island_bandwidth": "80Mbit/s", "bandwidth": "8Mbit/s"}
     planned = make_plan(mesh__stages=stages, accumulate=2, overlap__policy="fsdp", network=network)
@@ -97,7 +97,9 @@ def test_shortcuts_and_retiming_give_the_time_of_a_new_plan(stages, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "lora"), [("qwen2_moe", None), ("qwen3_moe", 4)])
+@pytest.mark.parametrize(
+    ("model", "lora"), [pytest.param("qwen2_moe", None, marks=pytest.mark.exhaustive), ("qwen3_moe", 4)]
+)
 def test_hugging_face_models_divide_only_their_routed_experts(model, lora):
     workload = {"name": "transformers", "model": model, "config": QWEN, "context": 16, "batch": 3, "lora": lora}
     whole, split = (make_plan(workload=workload, mesh__experts=size) for size in (1, 2))
