@@ -36,7 +36,7 @@ MIN_TRAFFIC_FRACTION = 0.05
 #: How many of the lowest rates are relieved in turn, and the fraction of a step below which a saving counts as none.
 _MAX_RATES, _MIN_SAVING = 4, 1e-3
 #: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
-_NAME_TAIL = re.compile(r"(?<=\.)\d+(\..*)?$|:.*$")
+_NAME_TAIL = re.compile(r"(?<=\.)\d+([.:].*)?$|:.*$")
 
 
 class TimedSteps(RecordedPlan, Protocol):
@@ -222,6 +222,8 @@ def _group_tensors(tensor: str, largest_parameters: Mapping[str, tuple[str, ...]
 
     >>> _group_tensors("blocks.0.up.weight+blocks.1.up.weight:P", {}), _group_tensors("root", {"root": ("head.w",)})
     ('blocks.*', 'head.w')
+    >>> _group_tensors("blocks.7:dispatch", {})
+    'blocks.*'
     """
     names = (name for part in tensor.split("+") for name in largest_parameters.get(part, (part,)))
     groups = dict.fromkeys(_NAME_TAIL.sub(lambda tail: "" if tail[0][0] == ":" else "*", name) for name in names)
