@@ -72,6 +72,8 @@ class ScalarScheduler:
         #: The (start, end) of each scheduled task, ordered by start, and the latest end up to each of them.
         self._spans: list[tuple[float, float]] = []
         self._latest: list[float] = []
+        #: An interval without idle time. Many tasks that are ready together would otherwise each scan all of it.
+        self._solid = (0.0, 0.0)
 
     def add(self, ready: float, seconds: float) -> tuple[float, float]:
         """Schedule a task that is ready at ``ready`` and return its start and end times."""
@@ -91,12 +93,21 @@ class ScalarScheduler:
         return begin, end
 
     def _fill_gaps(self, ready: float, seconds: float) -> tuple[float, float]:
+        busy_since = ready
+        if self._solid[0] <= ready < self._solid[1]:
+            busy_since, ready = self._solid
+        is_solid = True
         at, remaining, begin = ready, seconds, None
         for index in range(bisect_right(self._latest, ready), len(self._spans)):
             busy, free = self._spans[index]
             if free <= ready:
                 continue
             idle = busy - at
+            is_solid = is_solid and idle <= 0
+            if is_solid:
+                at = max(at, free)
+                self._solid = (busy_since, at)
+                continue
             if begin is None and idle > TIME_RTOL * busy:
                 begin = at
             gap = min(max(idle, 0.0), remaining)
