@@ -369,7 +369,7 @@ def _list_published_losses(ranking: Ranking) -> list[str]:
 def _list_notes(ranking: Ranking) -> list[str]:
     baseline, scenario = ranking.baseline, ranking.scenario
     own = list_baseline_notes(baseline, [method.plan for method in ranking.methods])
-    if baseline.scenario.mesh != scenario.mesh:  # its notes concern the layout of that row alone
+    if baseline.scenario.mesh.replicas != scenario.mesh.replicas:  # its notes concern the layout of that row alone
         own = [f"for AdamW, {note}" if note in baseline.notes else note for note in own]
     notes = [
         *list_setup_lines(baseline, scenario),

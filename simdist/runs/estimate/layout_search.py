@@ -13,13 +13,16 @@ from contextlib import suppress
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.runs.estimate.batch_split import list_worker_speeds
 from simdist.runs.estimate.candidates import BASELINE
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
 from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.memory_fit import (
     MemoryFit,
+    MemoryProbe,
     change_plan,
     describe_fit,
+    fits_any_loss,
     has_room,
     plan_in_memory,
     probe_memory,
@@ -27,7 +30,7 @@ from simdist.runs.estimate.memory_fit import (
     vary_passes,
 )
 from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.one_site import select_sites
+from simdist.runs.estimate.one_site import measure_site_speed, select_sites
 from simdist.runs.estimate.pass_layouts import list_all_layouts
 from simdist.runs.estimate.step_range import get_server_size
 from simdist.scenario import Scenario
@@ -52,8 +55,14 @@ class LayoutSearch:
 
     def __init__(self, scenario: Scenario, given: Collection[str], simulators: SimulatorCache) -> None:
         self.fixed = tuple(key for key in _OPTIONAL_KEYS if key in given or _is_changed(scenario, key))
+        # The shares of unequal GPUs are whole examples of the batch per worker, which a tensor size would change.
+        self._has_shares = any(group.batch_share < 1 for group in scenario.compute.groups)
         self._simulators = simulators
-        self._replicas: list[tuple[Scenario, list[MemoryFit]]] = []
+        # A few percent of speed must not make a working layout depend on the guess that the loss is fused.
+        is_named = "compute.software" in given or _is_changed(scenario, "compute.software")
+        is_guessed = scenario.compute._fuses_loss and not is_named
+        self._any_loss = is_guessed and fits_any_loss(probe_memory(scenario, simulators), simulators)
+        self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
 
     def plan_fastest(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Return the estimate in the fastest layout, and that layout. If none fits, return :func:`plan_in_memory`.
@@ -61,34 +70,38 @@ class LayoutSearch:
         Raises:
             InputError: if the scenario cannot be planned.
         """
-        for fit in self._rank_layouts(scenario):
+        for fit in self._rank_once(scenario):
             assert fit.plan is not None
             return fit.plan, fit
         return plan_in_memory(scenario, self._simulators)
 
     def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""
-        for ranked in self._rank_replica_layouts(scenario):
-            with suppress(InputError):  # the method does not support this layout
-                changed = change_plan(scenario, ranked.settings)
-                if has_room(probe_memory(changed, self._simulators).memory, SAFETY_MARGIN if ranked.settings else 1.0):
-                    estimate = plan(changed, self._simulators)
-                    return estimate, describe_fit(ranked.settings, estimate)
+        with suppress(InputError):  # a setting needs the other replicas, or the method does not support the layout
+            replica = _select_replica(scenario)
+            pending = list(self._rank_once(replica))
+            has_refitted = False
+            while pending:
+                settings = pending.pop(0).settings
+                probe = probe_memory(change_plan(scenario, settings), self._simulators)
+                if self._has_room(probe) if settings else probe.memory.fits():
+                    estimate = plan(probe.scenario, self._simulators)
+                    return estimate, describe_fit(settings, estimate)
+                if not has_refitted:
+                    # The method keeps more state than AdamW, for which the smaller layouts of this mesh were not timed.
+                    has_refitted = True
+                    mesh = _describe_mesh(replica, probe.scenario.mesh.tensor, probe.scenario.mesh.experts)
+                    pending = sorted([*pending, *self._time_mesh(replica, mesh, math.inf, probe)], key=_rank_layout)
         return self.plan_fastest(scenario)
 
-    def _rank_replica_layouts(self, scenario: Scenario) -> list[MemoryFit]:
-        if scenario.mesh.replicas == 1 or scenario.compute.groups:  # no one replica stands for unequal ones
-            selection = {}
-        else:
-            selection = select_sites(scenario, [list(range(scenario.workers // scenario.mesh.replicas))])
-        try:
-            replica = vary_scenario(scenario, {**selection, **BASELINE, "wire.outer": None})
-            known = next((fits for other, fits in self._replicas if other == replica), None)
-            if known is None:
-                known = self._rank_layouts(replica)
-                self._replicas.append((replica, known))
-        except InputError:  # a setting needs the other replicas, or the scenario's own method
-            return []
+    def _has_room(self, probe: MemoryProbe) -> bool:
+        return has_room(probe.memory, SAFETY_MARGIN) and (not self._any_loss or fits_any_loss(probe, self._simulators))
+
+    def _rank_once(self, scenario: Scenario) -> list[MemoryFit]:
+        known = next((fits for other, fits in self._searched if other == scenario), None)
+        if known is None:
+            known = self._rank_layouts(scenario)
+            self._searched.append((scenario, known))
         return known
 
     def _rank_layouts(self, scenario: Scenario) -> list[MemoryFit]:
@@ -111,8 +124,7 @@ class LayoutSearch:
         return sorted(found, key=_rank_layout)
 
     def _list_tensor_sizes(self, scenario: Scenario) -> list[int]:
-        # The shares of unequal GPUs are whole examples of the given batch per worker.
-        if "mesh.tensor" in self.fixed or any(group.batch_share < 1 for group in scenario.compute.groups):
+        if "mesh.tensor" in self.fixed or self._has_shares:
             return [scenario.mesh.tensor]
         return _list_divisors(math.gcd(scenario.mesh.shards, get_server_size(scenario)))
 
@@ -125,26 +137,30 @@ class LayoutSearch:
         return _list_divisors(max(1, in_server // tensor))
 
     def _time_expert_sizes(self, scenario: Scenario, tensor: int, to_beat: float) -> list[MemoryFit]:
-        """Return the timed layouts with a tensor size, from the largest expert size down to one past the best."""
-        split = {}
-        if tensor != scenario.mesh.tensor:
-            split["mesh.shards"] = scenario.mesh.shards // tensor
-            split["mesh.tensor"] = tensor
-            split["accumulate"] = scenario.accumulate * tensor
+        """Return the timed layouts with a tensor size, from the largest expert size down to one past the best.
+
+        With tensor parallelism, which already takes a part of the server, only the largest expert size is tried.
+        """
         found: list[MemoryFit] = []
         for experts in reversed(self._list_expert_sizes(scenario, tensor)):
-            mesh = split if experts == scenario.mesh.experts else {**split, "mesh.experts": experts}
+            mesh = _describe_mesh(scenario, tensor, experts)
             before = _find_least_seconds(found)
             with suppress(InputError):  # the model or method does not support this mesh
                 found += self._time_mesh(scenario, mesh, min(before, to_beat) / MIN_GAIN)
-                if found and _find_least_seconds(found) == before:
+                if tensor > 1 or (found and _find_least_seconds(found) == before):
                     break
         return found
 
-    def _time_mesh(self, scenario: Scenario, mesh: dict[str, Any], limit: float) -> list[MemoryFit]:
+    def _time_mesh(
+        self, scenario: Scenario, mesh: dict[str, Any], limit: float, state: MemoryProbe | None = None
+    ) -> list[MemoryFit]:
+        """Return the timed layouts on a mesh that have room in memory, also for the ``state`` of another method."""
         probe = probe_memory(override(scenario, {**mesh, "steps": 1}), self._simulators)
+        if state is not None:
+            probe = probe._replace(held=state.held, ops=state.ops)
         layouts = list_all_layouts(probe.scenario, self.fixed)
-        return [fit for fit in vary_passes(scenario, mesh, probe, layouts, self._simulators, limit) if fit.plan]
+        fits = vary_passes(scenario, mesh, probe, layouts, self._simulators, limit, self._any_loss)
+        return [fit for fit in fits if fit.plan]
 
 
 def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | None:
@@ -154,6 +170,31 @@ def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | N
     if scenario.compute.smallest.memory_bytes is None:
         return "the device's memory is not known; set compute.memory"
     return None if knows_activations else "the memory of the workload's activations is not known"
+
+
+def _select_replica(scenario: Scenario) -> Scenario:
+    """Return AdamW on the scenario's fastest replica, which has a full batch, with the memory of the smallest GPU."""
+    selection = {}
+    if scenario.mesh.replicas > 1:
+        size = scenario.workers // scenario.mesh.replicas
+        replicas = [list(range(first, first + size)) for first in range(0, scenario.workers, size)]
+        speeds = list_worker_speeds(scenario)
+        selection = select_sites(scenario, [max(replicas, key=lambda workers: measure_site_speed(workers, speeds))])
+        for group in selection.get("compute.groups", ()):
+            group["memory"] = scenario.compute.smallest.memory_bytes
+    return vary_scenario(scenario, {**selection, **BASELINE, "wire.outer": None})
+
+
+def _describe_mesh(scenario: Scenario, tensor: int, experts: int) -> dict[str, Any]:
+    """Return the overrides for these sizes, with the same workers and global batch."""
+    mesh = {}
+    if tensor != scenario.mesh.tensor:
+        mesh["mesh.shards"] = scenario.mesh.shards // tensor
+        mesh["mesh.tensor"] = tensor
+        mesh["accumulate"] = scenario.accumulate * tensor
+    if experts != scenario.mesh.experts:
+        mesh["mesh.experts"] = experts
+    return mesh
 
 
 def _list_divisors(number: int) -> list[int]:

@@ -150,12 +150,14 @@ def vary_passes(
     layouts: Iterable[PassLayout],
     simulators: SimulatorCache,
     limit: float | None = None,
+    any_loss: bool = False,
 ) -> Iterator[MemoryFit]:
     """Yield ``layouts`` on the mesh of ``probe``, except those that cannot be faster than an earlier one that fits.
 
     Args:
         mesh: the overrides of ``scenario`` that ``probe`` has.
         limit: the step time to beat, in a search for speed. Only layouts with room to spare then count as fitting.
+        any_loss: whether a layout must also fit if its loss is not fused.
     """
     margin = 1.0 if limit is None else SAFETY_MARGIN
     is_pipeline = scenario.mesh.stages > 1 and limit is not None
@@ -174,7 +176,7 @@ def vary_passes(
             settings = {**mesh, **layout.describe(probe.scenario)}
             if limit is not None and bound_step_seconds(changed, job, mode) >= limit:
                 too_slow.append(layout)
-            elif not has_room(memory, margin, mode):
+            elif not has_room(memory, margin, mode) or (any_loss and not fits_any_loss(probe, simulators, layout)):
                 yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
             else:
                 fit = describe_fit(settings, plan(change_plan(scenario, settings), simulators))
@@ -187,6 +189,14 @@ def vary_passes(
 def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = None) -> bool:
     """Return whether the device has ``margin`` times the reserved memory, or its size is unknown."""
     return not memory.device or margin * memory.reserved(mode) <= memory.device
+
+
+def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache, layout: PassLayout | None = None) -> bool:
+    """Return whether ``probe``, by default in its own layout, fits in memory with PyTorch's own cross-entropy."""
+    compute = probe.scenario.compute.model_copy(update={"software": "eager"})
+    eager = probe._replace(scenario=probe.scenario.model_copy(update={"compute": compute}))
+    *_, memory = _estimate_memory(eager, simulators, layout or get_pass_layout(probe.scenario))
+    return memory.fits()
 
 
 def _has_too_many_activations(probe: MemoryProbe, layout: PassLayout) -> bool:

@@ -193,7 +193,7 @@ def rank_methods(
     scenario = override(scenario, precision)
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache()
-    planner = LayoutSearch(scenario, given, simulators).plan_shared
+    planner = LayoutSearch(base, given, simulators).plan_shared
     started: list[tuple[Candidate, RunEstimate, MemoryFit, Callable[[], _Analysis]]] = []
     left_out: dict[str, str] = {}
 

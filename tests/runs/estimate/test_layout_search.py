@@ -66,6 +66,24 @@ def test_experts_stay_in_place_if_their_weights_outweigh_the_tokens():
     assert search(scenario, ["mesh.tensor"])[1].settings["mesh.experts"] == 2
 
 
+def test_a_method_with_more_state_gets_the_layout_of_its_own_search():
+    slow = {"workload.context": 512, "workload.depth": 4, "accumulate": 2, "network.server_bandwidth": "50Gbit/s"}
+    adamw, _ = search(build_scenario(slow), ["mesh.tensor"])
+    memory = int(SAFETY_MARGIN * adamw.memory.reserved()) + 1
+    diloco = build_scenario({**slow, "compute.memory": memory, "schedule": {"name": "diloco", "every": 2}}, sites=2)
+    shared, fit = LayoutSearch(diloco, ["mesh.tensor"], CACHE).plan_shared(diloco)
+    assert shared.scenario.mesh.sharding != adamw.scenario.mesh.sharding
+    assert fit.settings == search(diloco, ["mesh.tensor"])[1].settings
+
+
+def test_a_layout_relies_on_a_fused_loss_only_if_the_software_is_named():
+    settings = {"workload.vocabulary": 2**17, "workload.context": 2048, "accumulate": 4, "compute.memory": "15GB"}
+    scenario = build_scenario(settings, gpus=1)
+    guessed, _ = search(scenario)
+    named, _ = search(scenario, ["compute.software"])
+    assert guessed.unfused_loss_bytes <= 15e9 < named.unfused_loss_bytes
+
+
 def test_the_search_keeps_what_the_user_has_set():
     slow = {"workload.context": 512, "network.server_bandwidth": "50Gbit/s", "activation_checkpointing": "full"}
     scenario = build_scenario(slow)
