@@ -63,11 +63,11 @@ SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", hel
 NETWORK = Annotated[Path | None, typer.Option("--network", metavar="FILE", help="Settings from `simdist calibrate`.")]
 MEASURED = Annotated[
     str | None,
-    typer.Option("--measured", metavar="SPEED", help="Your speed on one site, as 1.2s per step or 52000tokens/s."),
+    typer.Option("--measured", metavar="SPEED", help="Your speed, as 9000tokens/s; also --measured-on K=V."),
 ]
 MEASURED_ON = Annotated[
     list[str] | None,
-    typer.Option("--measured-on", metavar="KEY=VALUE", help="How that setup differs; repeatable."),
+    typer.Option("--measured-on", metavar="KEY=VALUE", hidden=True),
 ]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Values to sweep over; repeatable.")

@@ -151,15 +151,25 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
     scale = min(1.0, min(list_main_rates(network, scenario.workers)) / rate) if network.has_uplinks else 1.0
     across = [method for method in ranking.methods if method is not ranking.one_site]
     fitting = [method for method in across if method.plan.memory.fits()]
-    curves = {one.candidate.label: {scale * x: y for x, y in one.curve.items()} for one in fitting or across}
-    break_even = None
-    if (alone := ranking.one_site) and alone.break_even_token_factor:
-        # Utilization is proportional to throughput, so express the site's in terms of the whole cluster.
-        cluster, site = (plan.utilisation * plan.count_days(1) for plan in (across[0].plan, alone.plan))
-        break_even = {scale * x: y * cluster / site for x, y in alone.curve.items()}
+    shown = fitting or across
+    least = min(map(_measure_pass_days, shown))
+
+    def normalize(method: RankedMethod) -> dict[float, float]:
+        # Slower passes raise a layout's utilization. Counting only the fastest makes it proportional to throughput.
+        share = least / _measure_pass_days(method) if least else 1.0
+        return {scale * rate: share * utilization for rate, utilization in method.curve.items()}
+
+    curves = {one.candidate.label: normalize(one) for one in shown}
+    alone = ranking.one_site
+    break_even = normalize(alone) if alone and alone.break_even_token_factor else None
     conditions = f"latency {format_time(latency)}, {window}" + ("" if fitting else "; none of these fits in memory")
     figure = plot_utilization(curves, scale * rate, ranking.utilization, conditions, break_even, (*LABELS, OWN_METHOD))
     return save_figure(figure, folder / "utilization")[0]
+
+
+def _measure_pass_days(method: RankedMethod) -> float:
+    """Return the days per token that a method's workers spend in forward and backward passes."""
+    return method.plan.utilisation * method.plan.count_days(1)
 
 
 def _write_study(ranking: Ranking, path: Path) -> None:

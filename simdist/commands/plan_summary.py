@@ -36,6 +36,8 @@ _PAYLOADS = {
     "outer_push": "uploaded changes",
     "param_pull": "downloads",
     "activation_grads": "activation gradients",
+    "tensor_forward": "activations",
+    "tensor_backward": "activation gradients",
     "expert_forward": "routed tokens",
     "expert_backward": "routed token gradients",
     "tied_sync": "tied weights",
