@@ -11,7 +11,7 @@ from simdist.pass_operators import ATTENTION_BACKWARD, ELEMENTWISE_BACKWARD, Pas
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.operation import Operation, get_formula_name
-from simdist.workloads.flops.stand_ins import ATTENTION_STAND_IN
+from simdist.workloads.flops.stand_ins import ATTENTION_GRADIENT_STAND_IN, ATTENTION_STAND_IN
 
 
 def computes_gradient() -> bool:
@@ -27,17 +27,16 @@ def describe_call(func: Any, op: Operation, flops: float, backward: bool = False
     """
     name = get_formula_name(func)
     arguments = op.arguments
-    if name == ATTENTION_STAND_IN:
+    if name in (ATTENTION_STAND_IN, ATTENTION_GRADIENT_STAND_IN):
         query, key, value = arguments["inputs"][:3]
-        return describe_attention(query, key, value, flops, arguments.get("executed_share", 1.0))
+        describe = describe_attention if name == ATTENTION_STAND_IN else _describe_attention_gradient
+        return describe(query, key, value, flops, arguments.get("executed_share", 1.0))
     if name in ATTENTION_FORMULAS and "value" in arguments:
         query = arguments["query"]
         key = arguments["key"]
         share = find_causal_share(query, key) if arguments.get("is_causal") else 1.0
-        if name not in RECOMPUTE_FORMULAS:
-            return describe_attention(query, key, arguments["value"], flops, share)
-        forward = describe_attention(query, key, arguments["value"], flops / 2, share)
-        return forward.scale(2.0)._replace(attention_executed=ATTENTION_BACKWARD * forward.attention_executed)
+        describe = _describe_attention_gradient if name in RECOMPUTE_FORMULAS else describe_attention
+        return describe(query, key, arguments["value"], flops, share)
     return _describe_product(name, op, backward)
 
 
@@ -46,6 +45,13 @@ def describe_attention(query: Tensor, key: Tensor, value: Tensor, flops: float, 
     results = _count(query) / max(query.shape[-1], 1) * value.shape[-1]
     operands = _count(query) + _count(key) + _count(value) + results
     return PassOperators(flops, executed_share * flops, operands, results, 0.0, 1.0)
+
+
+def _describe_attention_gradient(
+    query: Tensor, key: Tensor, value: Tensor, flops: float, executed_share: float
+) -> PassOperators:
+    forward = describe_attention(query, key, value, flops / 2, executed_share)
+    return forward.scale(2.0)._replace(attention_executed=ATTENTION_BACKWARD * forward.attention_executed)
 
 
 def find_causal_share(query: Tensor, key: Tensor) -> float:

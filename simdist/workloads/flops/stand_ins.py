@@ -1,4 +1,4 @@
-"""Meta-device operators that stand in for fused GPU kernels and declare their own FLOPs."""
+"""Operators that stand in for fused GPU kernels and declare their own FLOPs. On the CPU, they return zeros."""
 
 from __future__ import annotations
 
@@ -14,16 +14,18 @@ from simdist.workloads.flops.operation import Formula
 #: Attention has its own operator, because selective activation checkpointing recognizes it by name.
 _ATTENTION, _OTHER = "_scaled_dot_product_stand_in", "kernel_stand_in"
 ATTENTION_STAND_IN = f"simdist::{_ATTENTION}"
+_ATTENTION_GRADIENT = "attention_gradient_stand_in"
+ATTENTION_GRADIENT_STAND_IN = f"simdist::{_ATTENTION_GRADIENT}"
+_NAMES = (_ATTENTION, _ATTENTION_GRADIENT, _OTHER)
 #: ``executed_share`` is the share of the FLOPs that the kernel executes, because it skips masked blocks.
 _SCHEMA = "(Tensor[] inputs, int[] shape, float flops, float executed_share=1.0) -> Tensor"
 _LIBRARY = torch.library.Library("simdist", "FRAGMENT")
-for _name in (_ATTENTION, _OTHER):
+for _name in _NAMES:
     torch.library.define(f"simdist::{_name}", _SCHEMA, lib=_LIBRARY)
     torch.library.impl(f"simdist::{_name}", "Meta", lambda inputs, shape, *_: inputs[0].new_empty(shape), lib=_LIBRARY)
+    torch.library.impl(f"simdist::{_name}", "CPU", lambda inputs, shape, *_: inputs[0].new_zeros(shape), lib=_LIBRARY)
 
-STAND_IN_FORMULAS: dict[str, Formula] = {
-    f"simdist::{name}": lambda op: float(op.arguments["flops"]) for name in (_ATTENTION, _OTHER)
-}
+STAND_IN_FORMULAS: dict[str, Formula] = {f"simdist::{name}": lambda op: float(op.arguments["flops"]) for name in _NAMES}
 
 
 class _Kernel(NamedTuple):
@@ -32,6 +34,19 @@ class _Kernel(NamedTuple):
     forward_flops: float
     backward_flops: float
     executed_share: float = 1.0
+
+
+class AttendedKeys(NamedTuple):
+    """The mean number of keys per query that count as FLOPs, and of those in the blocks that a kernel executes."""
+
+    counted: float
+    executed: float
+
+
+def count_keys(queries: int, keys: int, window: int | None = None, causal: bool = True) -> AttendedKeys:
+    """Return the keys per query of one sequence. ``causal`` applies if there are as many keys as queries."""
+    counted = keys if window is None else min(window, keys)
+    return AttendedKeys(counted, count_attended_keys(keys, counted, causal) if queries == keys else counted)
 
 
 def run_kernel(inputs: Iterable[Any], shape: Sequence[int], multiply_adds: float) -> Tensor:
@@ -56,14 +71,21 @@ def run_attention(
         biases: Further arguments. Tensors that require grad, such as attention sinks, receive a gradient.
         causal: Whether a query attends only to earlier keys. It applies if there are as many keys as queries.
     """
+    keys = count_keys(query.shape[-2], key.shape[-2], keys_per_query, causal)
+    return run_masked_attention(query, key, value, keys, biases)
+
+
+def run_masked_attention(
+    query: Tensor, key: Tensor, value: Tensor, keys: AttendedKeys, biases: Iterable[Any]
+) -> Tensor:
+    """Return the output of :func:`run_attention` for any mask, given the ``keys`` that it keeps."""
     batch, heads, length, d = query.shape
     d_v = value.shape[-1]
-    keys = min(keys_per_query, key.shape[-2])
-    pairs = batch * heads * length * keys
+    pairs = batch * heads * length * keys.counted
     learned = [x for x in biases if isinstance(x, Tensor) and x.requires_grad]
     factors = query.requires_grad + key.requires_grad
     backward = pairs * (d * factors + d_v * (value.requires_grad + bool(factors or learned)))
-    share = count_attended_keys(length, keys, causal) / keys if length == key.shape[-2] else 1.0
+    share = keys.executed / keys.counted if keys.counted else 1.0
     kernel = _Kernel(_ATTENTION, [batch, length, heads, d_v], 2.0 * pairs * (d + d_v), 2.0 * backward, share)
     return _apply(kernel, (query, key, value, *learned))
 
@@ -83,12 +105,13 @@ class KernelStandIn(torch.autograd.Function):
         out: Tensor = operator(inputs, kernel.shape, kernel.forward_flops, kernel.executed_share)
         results = (out, out.new_zeros(kernel.shape[:-1], dtype=torch.float32)) if kernel.name == _ATTENTION else ()
         ctx.save_for_backward(*inputs, *results)
-        ctx.flops = kernel.backward_flops
+        ctx.kernel = kernel
         return out
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         saved = ctx.saved_tensors
-        getattr(torch.ops.simdist, _OTHER)([*grads, *saved], [0], ctx.flops)
+        operator = getattr(torch.ops.simdist, _ATTENTION_GRADIENT if ctx.kernel.name == _ATTENTION else _OTHER)
+        operator([*saved, *grads], [0], ctx.kernel.backward_flops, ctx.kernel.executed_share)
         needed = zip(saved, ctx.needs_input_grad[1:], strict=False)
         return None, *(torch.zeros_like(x) if need else None for x, need in needed)
