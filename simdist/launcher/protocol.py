@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from simdist.communication.descriptors import StepOps
+from simdist.communication.descriptors import ComputeOp, StepOps
 
 #: The operations that ``--wire`` can encode.
 ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
@@ -26,6 +26,7 @@ class ScriptSpec:
     Attributes:
         flops_per_second: The simulated device's speed, to convert measured seconds to FLOPs; None to count FLOPs.
         scratch: With ``shapes_only``, the temporary folder for what the script must not write elsewhere.
+        device, device_bytes: The simulated device's name and memory, which the script can ask for.
     """
 
     script: str
@@ -46,6 +47,8 @@ class ScriptSpec:
     shapes_only: bool = False
     ranks: tuple[int, ...] | Literal["all"] = ()
     scratch: str = ""
+    device: str = "h100"
+    device_bytes: float | None = None
 
 
 class Call(NamedTuple):
@@ -132,6 +135,18 @@ class Failure(NamedTuple):
     error: str
 
 
+#: ``skipped_matmuls`` are skipped kernels that multiply matrices, and so have FLOPs that are not counted.
+CaveatKind: TypeAlias = Literal["float32", "unfused_attention", "skipped_kernels", "skipped_matmuls"]
+
+
+class Caveat(NamedTuple):
+    """A part of a step's work that may differ on a GPU, and the script's line, which gradients do not have."""
+
+    kind: CaveatKind
+    line: str
+    op: ComputeOp
+
+
 class StepRecord(NamedTuple):
     """One step of one rank.
 
@@ -140,6 +155,7 @@ class StepRecord(NamedTuple):
         waves: Those operations, or None if an earlier record with this ``structure`` carried them.
         trains: False for work that continues the previous step, such as what a script does after its last.
         owner: The rank whose ``structure`` this is, if not ``rank``.
+        caveats: Parts of ``waves``, which like those apply to later records with this ``structure``.
     """
 
     rank: int
@@ -148,6 +164,7 @@ class StepRecord(NamedTuple):
     metrics: dict[str, float]
     trains: bool = True
     owner: int | None = None
+    caveats: tuple[Caveat, ...] = ()
 
 
 class DeviceMemory(NamedTuple):
@@ -163,11 +180,13 @@ class ShapeReport(NamedTuple):
     Attributes:
         reads: The script's lines that read a placeholder.
         groups: The members of all process groups in the order of their creation, including those without this rank.
+        caveat_bytes: The bytes of the peak that each kind of caveat accounts for.
     """
 
     memory: DeviceMemory
     reads: tuple[str, ...]
     groups: tuple[tuple[int, ...], ...]
+    caveat_bytes: tuple[tuple[CaveatKind, int], ...] = ()
 
 
 class Exit(NamedTuple):

@@ -77,6 +77,14 @@ def find_call_site(phase: str) -> CallSite:
     return CallSite(_PURPOSES[best][2] if best < len(_PURPOSES) else default, unit or line, line)
 
 
+def find_script_line() -> str:
+    """Return the ``line`` of :func:`find_call_site`, without reading the whole stack."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and _classify(frame.f_code.co_filename, frame.f_code.co_name)[1]:
+        frame = frame.f_back
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
 @lru_cache(maxsize=4096)
 def _classify(file: str, function: str) -> tuple[int, bool]:
     """Return the first matching row of the table, or its length, and whether the code is a library's."""

@@ -11,7 +11,7 @@ from dataclasses import replace
 import torch
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import to_matmul_dtype
+from simdist.launcher.protocol import Caveat
 from simdist.launcher.rank.operator_counter import OperatorCounter
 from simdist.pass_operators import add_operators
 
@@ -55,6 +55,10 @@ class ComputeMeter(ABC):
     def watch_update(self, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
         """Return the context in which to run an optimizer's step, apart from its closure."""
         return nullcontext()
+
+    def take_caveats(self) -> tuple[Caveat, ...]:
+        """Return the computation since the last call that may differ on a GPU."""
+        return ()
 
     def list_notes(self) -> list[str]:
         """Return the limits of the measurement that the user should know."""
@@ -108,18 +112,22 @@ class FlopMeter(ComputeMeter):
 
     def take(self) -> list[ComputeOp]:
         counts, purpose, method = self._counter.flops, self.recorded_purpose, self.method
-        if not (counts or self._update_bytes):
+        skipped = self._counter.skipped_bytes
+        if not (counts or skipped or self._update_bytes):
             return []
         ops = []
         for (factorizes, dtype), flops in counts.items():
             work = "training" if purpose in ("forward", "backward") else "factorisation" if factorizes else "products"
-            op = ComputeOp(flops, 0.0, purpose, "", purpose, work, to_matmul_dtype(dtype), method=method)
+            op = ComputeOp(flops, 0.0, purpose, "", purpose, work, dtype, method=method)
             if work == "training":
                 calls = self._counter.calls[factorizes, dtype]
                 op = replace(op, operators=add_operators(call.scale(count) for call, count in calls.items()))
             ops.append(op)
         if self._update_bytes:
             ops.append(ComputeOp(0.0, self._update_bytes, purpose, "", "update", "elementwise", "", 1, method))
+        if skipped:
+            ops.append(ComputeOp(0.0, sum(skipped), purpose, "", "skipped", "elementwise", "", len(skipped), method))
+        skipped.clear()
         counts.clear()
         self._counter.calls.clear()
         self._update_bytes = 0.0
@@ -140,8 +148,13 @@ class FlopMeter(ComputeMeter):
             return nullcontext()
         return self._counter.pause()
 
+    def take_caveats(self) -> tuple[Caveat, ...]:
+        return self._counter.caveats.take()
+
     def list_notes(self) -> list[str]:
-        if not self._counter.unknown:
-            return []
-        names = ", ".join(sorted(self._counter.unknown))
-        return [f"not counted: {names}; their FLOPs are taken as 0. launch.compute: measured includes them"]
+        notes = []
+        if names := ", ".join(sorted(self._counter.unknown)):
+            notes.append(f"not counted: {names}; their FLOPs are taken as 0. launch.compute: measured includes them")
+        if names := ", ".join(sorted(self._counter.skipped)):
+            notes.append(f"skipped GPU kernels, which take the time to read or write each operand once: {names}")
+        return notes

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -49,22 +48,6 @@ def create_device(*args: Any, **kwargs: Any) -> torch.device:
     if args and device == HOST_DEVICE:
         return get_internal_device(find_place(args[0]) or Place.HOST)
     return device
-
-
-@dataclass(frozen=True)
-class DeviceProperties:
-    """The result of ``torch.cuda.get_device_properties``, which does not depend on the simulated device.
-
-    The figures are those of an A100, for which scripts choose bfloat16 but no kernels of later architectures.
-    """
-
-    name: str = "simdist CPU"
-    major: int = 8
-    minor: int = 0
-    total_memory: int = 80 * 2**30
-    multi_processor_count: int = 108
-    max_threads_per_multi_processor: int = 2048
-    warp_size: int = 32
 
 
 class CudaDevice:

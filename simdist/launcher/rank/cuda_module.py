@@ -9,31 +9,37 @@ from typing import Any, NoReturn
 import torch
 
 from simdist.errors import ProgramError
+from simdist.launcher.nvidia_smi import provide_nvidia_smi
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.rank.cuda_device import CudaDevice, DeviceProperties
+from simdist.launcher.rank.cuda_device import CudaDevice
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState
 from simdist.launcher.rank.cuda_patches import choose_by_caller
+from simdist.launcher.rank.cuda_properties import DeviceProperties, build_memory_functions, describe_device
+from simdist.launcher.shapes.memory import MemoryMeter
 
 #: The version that scripts and torch's loggers are told. Scripts compare it with 2.10 before they use bfloat16.
 _NCCL_VERSION = (2, 28, 0)
-#: Counters of device memory, of which none is ever allocated.
-_MEMORY_COUNTERS = ("memory_allocated", "max_memory_allocated", "memory_reserved", "max_memory_reserved")
 #: Functions that manage the caching allocator, the driver or a profiler, and have no effect on results.
 _HOUSEKEEPING = (
     *("empty_cache", "empty_host_cache", "ipc_collect", "set_per_process_memory_fraction", "set_sync_debug_mode"),
-    *("reset_peak_memory_stats", "reset_accumulated_memory_stats", "reset_max_memory_allocated"),
-    *("reset_max_memory_cached", "_record_memory_history", "_set_allocator_settings"),
+    *("reset_accumulated_memory_stats", "_record_memory_history", "_set_allocator_settings"),
 )
 
 
-def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: ShardedRandomState) -> None:
+def replace_cuda_module(
+    context: RankContext, device: CudaDevice, sharded: ShardedRandomState, memory: MemoryMeter
+) -> None:
     """Replace each function in all the modules of ``torch.cuda`` and ``torch.accelerator`` that have it."""
     default_stream = streams.get_current_stream()
+    gpu = describe_device(context.spec)
+    if context.spec.cuda_available:
+        provide_nvidia_smi(gpu.name, device.count, gpu.total_memory, f"{gpu.major}.{gpu.minor}")
     functions = {
-        **_build_queries(device, context.spec.cuda_available),
+        **_build_queries(device, gpu, context.spec.cuda_available),
         **_build_random_functions(sharded),
-        **_build_memory_functions(),
+        **build_memory_functions(memory, gpu.total_memory),
+        **dict.fromkeys(_HOUSEKEEPING, _ignore),
         **streams.REPLACEMENTS,
         "default_stream": lambda device=None: default_stream,
         "set_stream": streams.set_current_stream,
@@ -54,9 +60,8 @@ def replace_cuda_module(context: RankContext, device: CudaDevice, sharded: Shard
     torch._C._get_accelerator = lambda check=False: torch.device("cpu")
 
 
-def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:
+def _build_queries(state: CudaDevice, properties: DeviceProperties, available: bool) -> dict[str, Any]:
     """Return the functions that describe and select devices. They tell torch's own code that there is no GPU."""
-    properties = DeviceProperties()
     accelerator = torch.device("cuda") if available else None
     return {
         "is_available": choose_by_caller(lambda: available, lambda: False),
@@ -71,7 +76,10 @@ def _build_queries(state: CudaDevice, available: bool) -> dict[str, Any]:
         "get_device_properties": lambda device=None: properties,
         "get_device_name": lambda device=None: properties.name,
         "get_device_capability": lambda device=None: (properties.major, properties.minor),
-        **dict.fromkeys(("is_bf16_supported", "is_tf32_supported"), lambda including_emulation=True: available),
+        "is_bf16_supported": lambda including_emulation=True: (
+            available and (including_emulation or properties.major >= 8)
+        ),
+        "is_tf32_supported": lambda: available and properties.major >= 8,
     }
 
 
@@ -97,17 +105,6 @@ def _build_random_functions(sharded: ShardedRandomState) -> dict[str, Any]:
         "set_rng_state": lambda new_state, device="cuda": torch.set_rng_state(new_state),
         "set_rng_state_all": lambda new_states: torch.set_rng_state(next(iter(new_states))),
         "default_generators": defaultdict(lambda: generator),
-    }
-
-
-def _build_memory_functions() -> dict[str, Any]:
-    total = DeviceProperties.total_memory
-    return {
-        **dict.fromkeys(_MEMORY_COUNTERS, lambda *args, **kwargs: 0),
-        **dict.fromkeys(_HOUSEKEEPING, _ignore),
-        **dict.fromkeys(("mem_get_info", "get_memory_info"), lambda *args, **kwargs: (total, total)),
-        "memory_stats": lambda *args, **kwargs: defaultdict(int),
-        "memory_summary": lambda *args, **kwargs: "simdist launch allocates no device memory",
     }
 
 

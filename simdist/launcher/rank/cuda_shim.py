@@ -10,13 +10,15 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from contextlib import nullcontext
 from typing import Any
 
 import torch
 
+from simdist.launcher.kernels.flex import fuse_flex_attention
 from simdist.launcher.rank import streams
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_autocast import extend_autocast
 from simdist.launcher.rank.cuda_device import CudaDevice, create_device
 from simdist.launcher.rank.cuda_distributed import redirect_distributed
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState, emulate_cuda_meshes
@@ -27,16 +29,16 @@ from simdist.launcher.rank.cuda_queries import KERNEL_PACKAGES, report_places
 from simdist.launcher.rank.cuda_storages import redirect_storages
 from simdist.launcher.rank.cuda_tensors import redirect_factories
 from simdist.launcher.rank.placement_mode import follow_operators
+from simdist.launcher.shapes.memory import MemoryMeter
 
 _NOTE = (
     "the script uses CUDA or NCCL, and ran on the CPU instead: random numbers and rounding differ from a GPU's, and "
-    "its own timers and memory statistics do not describe the simulated cluster"
+    "its own timers do not describe the simulated cluster"
 )
-_FLEX_NOTE = "FlexAttention ran unfused, so its compute time includes masked blocks and float32 scores"
 _KERNEL_ADVICE = (
     "simdist launch runs on the CPU, where Triton kernels, CUDA extensions and other code that needs a GPU cannot run. "
     "Select the script's plain PyTorch implementation or, if it has a CPU fallback, set launch.cuda_available=false. "
-    "A package that the script imports but does not use only has to be installed"
+    "A package that the script imports but does not use only has to be installed. --shapes-only skips Triton kernels"
 )
 #: Messages of missing drivers and toolkits, and of operators that have no CPU kernel or check their tensors' device.
 _KERNEL_FAILURE = re.compile(
@@ -46,21 +48,24 @@ _KERNEL_FAILURE = re.compile(
 )
 
 
-def install_cuda_shim(context: RankContext, notes: list[str]) -> None:
+def install_cuda_shim(context: RankContext, notes: list[str], memory: MemoryMeter, regions: CompiledRegions) -> None:
     """Patch torch in this process. If the script turns out to use CUDA, a remark is appended to ``notes``."""
     device = CudaDevice(context)
     sharded = ShardedRandomState()
     device.on_first_use += [lambda: notes.append(_NOTE), lambda: emulate_cuda_meshes(sharded), _replace_device_classes]
-    device.on_first_use += [lambda: _unfuse_flex_attention(notes), _rename_checkpointed_attention]
-    device.on_first_use += [lambda: report_places(device, context.spec.cuda_available)]
-    replace_cuda_module(context, device, sharded)
+    device.on_first_use += [
+        lambda: fuse_flex_attention(context, lambda: regions.used),
+        extend_autocast,
+        _rename_checkpointed_attention,
+    ]
+    device.on_first_use += [lambda: report_places(device, context.spec.cuda_available, context.spec.shapes_only)]
+    replace_cuda_module(context, device, sharded, memory)
     follow_operators(device, context.spec.shapes_only)
     redirect_factories(device)
     redirect_moves(device)
     redirect_storages(device)
     redirect_distributed(device, context.spec.cuda_available)
     _redirect_mixed_precision(device)
-    rewrite_arguments(torch.nn.attention, "sdpa_kernel", lambda x: _allow_cpu_attention(x) if device.used else None)
 
 
 def explain_gpu_failure(failure: BaseException) -> str | None:
@@ -72,7 +77,7 @@ def explain_gpu_failure(failure: BaseException) -> str | None:
     modules = [frame.f_globals.get("__name__") for frame in frames]
     modules += [failure.name] if isinstance(failure, ImportError) else []
     text = f"{failure}\n{traceback.extract_tb(failure.__traceback__)[-1].line}"
-    in_kernel = any(str(name).partition(".")[0] in KERNEL_PACKAGES for name in modules)
+    in_kernel = any(str(name).partition(".")[0] in (*KERNEL_PACKAGES, "flash_attn") for name in modules)
     return _KERNEL_ADVICE if in_kernel or _KERNEL_FAILURE.search(text) else None
 
 
@@ -92,30 +97,13 @@ def _list_capturable_devices(supports_xla: bool = True) -> list[str]:
     return ["cpu"]
 
 
-def _unfuse_flex_attention(notes: list[str]) -> None:
-    """Run FlexAttention as torch's reference formula, because its CPU kernel has no backward pass."""
-    from torch._higher_order_ops.flex_attention import math_attention
-    from torch.nn.attention import flex_attention
-
-    def attend(*args: Any) -> Any:
-        if _FLEX_NOTE not in notes:
-            notes.append(_FLEX_NOTE)
-        return math_attention(*args)
-
-    def hide_device(arguments: dict[str, Any]) -> None:  # on the CPU it would refuse to return the logsumexp
-        arguments.update({name: arguments[name].to("meta") for name in ("query", "key", "value")})
-
-    rewrite_arguments(flex_attention, "_apply_kernel_options", hide_device)
-    vars(flex_attention).update(flex_attention_hop=attend, _validate_device=lambda query, key, value: None)
-    vars(flex_attention).update(_FLEX_ATTENTION_DISABLE_COMPILE_DEBUG=True, setup_compilation_env=nullcontext)
-
-
 def _rename_checkpointed_attention() -> None:
     """Show the policies of selective checkpointing CUDA's attention operator, which is the one that they list."""
     from torch.utils import checkpoint
 
     aten = torch.ops.aten
-    names = {aten._scaled_dot_product_flash_attention_for_cpu.default: aten._scaled_dot_product_flash_attention.default}
+    ours = (aten._scaled_dot_product_flash_attention_for_cpu, torch.ops.simdist._scaled_dot_product_stand_in)
+    names = {op.default: aten._scaled_dot_product_flash_attention.default for op in ours}
 
     def wrap_policy(arguments: dict[str, Any]) -> None:
         if policy := arguments.get("policy_fn"):
@@ -123,13 +111,6 @@ def _rename_checkpointed_attention() -> None:
 
     for mode in (checkpoint._CachingTorchDispatchMode, checkpoint._CachedTorchDispatchMode):
         rewrite_arguments(mode, "__init__", wrap_policy)
-
-
-def _allow_cpu_attention(arguments: dict[str, Any]) -> None:
-    """Add the CPU's kernels to the choice of ``sdpa_kernel``, which may name only cuDNN's or the efficient one."""
-    kinds, chosen = torch.nn.attention.SDPBackend, arguments["backends"]
-    if kinds.MATH not in (chosen := chosen if isinstance(chosen, list) else [chosen]):
-        arguments["backends"] = [*chosen, kinds.FLASH_ATTENTION, kinds.MATH]
 
 
 def _redirect_mixed_precision(device: CudaDevice) -> None:

@@ -22,9 +22,13 @@ import torch
 
 from simdist.launcher import metrics
 from simdist.launcher.arena import Arena
+from simdist.launcher.kernels.attention import fuse_scaled_dot_product
+from simdist.launcher.kernels.flash_packages import provide_flash_attention
+from simdist.launcher.kernels.importer import StandInFinder
 from simdist.launcher.lobby import JoinRequest, send_request
 from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec, ShapeReport
 from simdist.launcher.rank.children import watch_children
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.compute_meters import FlopMeter, ThreadTimeMeter
 from simdist.launcher.rank.connection import HubConnection
 from simdist.launcher.rank.context import RankContext
@@ -35,6 +39,7 @@ from simdist.launcher.rank.recorder import Recorder
 from simdist.launcher.rank.shape_hooks import install_shape_hooks
 from simdist.launcher.rank.steps import StepTracker
 from simdist.launcher.rank.torch_hooks import install_hooks
+from simdist.launcher.shapes.memory import MemoryMeter
 from simdist.machine.allocator import raise_allocator_thresholds
 
 #: Imported before torch is patched, and before the fork so that ranks share them. Every optimizer imports the compiler.
@@ -90,7 +95,15 @@ class RankProcess:
         context, steps, exit_now = self._context, self._steps, os._exit
         raise_allocator_thresholds()
         self._notes = install_hooks(context)
-        install_cuda_shim(context, self._notes)
+        memory = MemoryMeter(context.recorder)
+        regions = CompiledRegions()
+        regions.install()
+        install_cuda_shim(context, self._notes, memory, regions)
+        fuse_scaled_dot_product(context)
+        finder = StandInFinder()
+        if context.spec.cuda_available:
+            sys.meta_path.insert(0, finder)
+            provide_flash_attention(context, finder)
         steps.install()
         watch_children(self)
         metrics.sinks.append(steps.log)
@@ -106,7 +119,7 @@ class RankProcess:
 
         os._exit = finish_and_exit
         if context.spec.shapes_only:
-            self._report_shapes = install_shape_hooks(context)
+            self._report_shapes = install_shape_hooks(context, memory, regions, finder)
         context.meter.start(lambda: context.recorder.block_host(context.recorder.mark()))
 
     def join(self, rank: int, workers: int, timeout: float) -> None:

@@ -17,11 +17,16 @@ from typing import Any
 import torch
 from torch.library import Library
 
+from simdist.compute_types import MatmulDtype, to_matmul_dtype
+from simdist.launcher.protocol import CaveatKind
+from simdist.launcher.rank.caveat_tracker import CaveatTracker
 from simdist.pass_operators import PassOperators
 from simdist.workloads.flops import tensors_in
+from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
-from simdist.workloads.flops.operation import Formula, make_operation
+from simdist.workloads.flops.operation import Formula, get_formula_name, make_operation
 from simdist.workloads.flops.operator_kinds import computes_gradient, describe_call
+from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
 
 _KEY = "BackendSelect"
 _LATER_KEYS = torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.BackendSelect)
@@ -36,6 +41,9 @@ _MUL = torch.ops.aten.mul.Tensor
 _VECTOR_PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mv", "addmv", "dot", "vdot")}
 #: Most calls are to these.
 _MATRIX_PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "addmm", "bmm")}
+#: Unfused attention consists of these.
+_BATCHED_PRODUCTS = {torch.ops.aten.bmm.default, torch.ops.aten.baddbmm.default}
+_SOFTMAXES = {torch.ops.aten._softmax.default, torch.ops.aten._safe_softmax.default}
 _DENSE_CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU).raw_repr()
 #: Looked up at an operator's first call, by when a script has registered the formulas of its own operators.
 _get_formula = cache(find_formula)
@@ -52,15 +60,20 @@ class OperatorCounter:
     """Sums the FLOPs of one thread.
 
     Attributes:
-        flops: The sums by (whether the operator is a factorization, dtype of its first input).
+        flops: The sums by (whether the operator is a factorization, dtype in which a GPU would run it).
         calls: For the same keys, how often each distinct call ran.
         unknown: The names of the operators that ran without a formula.
+        skipped: The names of the GPU kernels that did not run.
+        skipped_bytes: The memory traffic of each of their calls.
     """
 
     def __init__(self) -> None:
-        self.flops: dict[tuple[bool, torch.dtype], float] = defaultdict(float)
-        self.calls: dict[tuple[bool, torch.dtype], Counter[PassOperators]] = defaultdict(Counter)
+        self.flops: dict[tuple[bool, MatmulDtype], float] = defaultdict(float)
+        self.calls: dict[tuple[bool, MatmulDtype], Counter[PassOperators]] = defaultdict(Counter)
         self.unknown: set[str] = set()
+        self.skipped: set[str] = set()
+        self.skipped_bytes: list[int] = []
+        self.caveats = CaveatTracker()
 
     def start(self, on_read: Callable[[], None]) -> None:
         """Count the calling thread's operators, and call ``on_read`` when it reads a tensor's value."""
@@ -101,6 +114,8 @@ class OperatorCounter:
         # Autograd turns a script's item() into _READ, so one that arrives is a CPU kernel's, or has no autograd.
         if op is _READ or (op is _ITEM and torch.is_inference_mode_enabled()):
             self._on_read()
+        if op in _SOFTMAXES:
+            self.caveats.add_softmax(args[0])
         try:
             return formula(make_operation(op, args, kwargs, out))
         except Exception:  # the formula does not support these arguments, such as nested tensors
@@ -108,15 +123,51 @@ class OperatorCounter:
             return 0.0
 
     def _add(self, op: Any, args: Any, kwargs: dict[str, Any], out: Any, flops: float) -> None:
-        key = ("linalg" in op.name(), next(tensors_in(args)).dtype)
-        self.flops[key] += flops
-        self.calls[key][describe_call(op, make_operation(op, args, kwargs, out), flops, computes_gradient())] += 1
+        call = describe_call(op, make_operation(op, args, kwargs, out), flops, computes_gradient())
+        self._add_call(op, args, out, find_format(op, next(tensors_in(args)).dtype), flops, call)
+
+    def _add_call(self, op: Any, args: Any, out: Any, format: MatmulDtype, flops: float, call: PassOperators) -> None:
+        factorizes = _classify_precision(op) is None
+        self.flops[factorizes, format] += flops
+        self.calls[factorizes, format][call] += 1
+        if not factorizes:
+            self.caveats.add_product(format, flops, call, (*args[-2:], out) if op in _BATCHED_PRODUCTS else ())
+
+
+def find_format(op: Any, dtype: torch.dtype) -> MatmulDtype:
+    """Return the dtype in which a GPU would run an operator, under the script's current TF32 flags."""
+    if dtype is not torch.float32:
+        return to_matmul_dtype(dtype)
+    flag = _classify_precision(op)
+    return "tf32" if flag and torch._C._get_fp32_precision_getter("cuda", flag) == "tf32" else "float32"
+
+
+@cache
+def _classify_precision(op: Any) -> str | None:
+    """Return which TF32 flag governs an operator, or None for a factorization. cuDNN's two are on by default."""
+    name = get_formula_name(op)
+    if "linalg" in name:
+        return None
+    return "conv" if name in CONVOLUTION_FORMULAS else "rnn" if name in RECURRENT_FORMULAS else "matmul"
+
+
+def count_kernel(name: str, kind: CaveatKind, memory_bytes: int) -> None:
+    """Count a GPU kernel of the calling thread that did not run, and of which only the operands are known."""
+    if (counter := _state.counter) is not None:
+        counter.skipped.add(name)
+        counter.skipped_bytes.append(memory_bytes)
+        counter.caveats.add_skipped(kind, memory_bytes)
+
+
+def holds_scores(x: torch.Tensor) -> bool:
+    """Return whether ``x`` has the shape of the scores of unfused attention in the calling thread."""
+    return _state.counter is not None and _state.counter.caveats.holds_scores(x)
 
 
 def count_skipped(op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
     """Count an operator of the calling thread whose kernel did not run, and return its FLOPs."""
     counter, formula = _state.counter, _get_formula(op)
-    if counter is None or (formula is zero_flops and op is not _READ):
+    if counter is None or (formula is zero_flops and op is not _READ and op not in _SOFTMAXES):
         return 0.0
     if formula is None:
         counter.unknown.add(op._schema.name)
@@ -154,7 +205,11 @@ def _intercept(packet: Any, overload: str) -> None:
     has_kernel: Any = partial(torch._C._dispatch_has_kernel_for_dispatch_key, op.name())
     formula = find_formula(op)
     is_free = formula is zero_flops or (formula is None and has_kernel("CompositeImplicitAutograd"))
-    if (is_free and op not in (_ITEM, _READ)) or has_kernel(_KEY) or op._schema.name in ("aten::mul", "aten::mul_"):
+    if (
+        (is_free and op not in (_ITEM, _READ, *_SOFTMAXES))
+        or has_kernel(_KEY)
+        or op._schema.name in ("aten::mul", "aten::mul_")
+    ):
         return
     # An operator without tensors needs the key to find its device.
     if any("Tensor" in str(argument.type) for argument in op._schema.arguments):
@@ -164,7 +219,7 @@ def _intercept(packet: Any, overload: str) -> None:
 @cache
 def _register_kernel(op: Any) -> None:
     kernel = _make_product_kernel(op) if op in _MATRIX_PRODUCTS else partial(_dispatch, op)
-    _open_library(op.namespace).impl(op, kernel, _KEY, with_keyset=True)
+    open_library(op.namespace).impl(op, kernel, _KEY, with_keyset=True)
 
 
 def _make_product_kernel(op: Any) -> Callable[..., Any]:
@@ -187,15 +242,15 @@ def _make_product_kernel(op: Any) -> Callable[..., Any]:
             counts[shapes] = flops, describe_call(op, operation, flops, backward)
         flops, call = counts[shapes]
         if flops:
-            counter.flops[False, out.dtype] += flops
-            counter.calls[False, out.dtype][call] += 1
+            counter._add_call(op, args, out, find_format(op, out.dtype), flops, call)
         return out
 
     return multiply
 
 
 @cache
-def _open_library(namespace: str) -> Any:
+def open_library(namespace: str) -> Any:
+    """Return the library for the launcher's kernels, which stay registered as long as it exists."""
     return Library(namespace, "IMPL")
 
 

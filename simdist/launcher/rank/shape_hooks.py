@@ -9,37 +9,44 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.data import dataloader
 
+from simdist.launcher.kernels.flex import build_masks_in_strips
+from simdist.launcher.kernels.importer import StandInFinder
+from simdist.launcher.kernels.triton_kernels import skip_compiled_kernels
 from simdist.launcher.protocol import ShapeReport
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, rewrite_arguments
 from simdist.launcher.rank.placement_mode import PlacementMode
 from simdist.launcher.rank.shape_checkpoints import replace_checkpoints
 from simdist.launcher.shapes.dispatch import ShapeMode
-from simdist.launcher.shapes.memory import watch_resizing
+from simdist.launcher.shapes.memory import MemoryMeter, watch_resizing
 from simdist.launcher.shapes.placeholders import get_value, is_large, is_weight
 from simdist.workloads.fused_kernel_memory import FusedKernels
 
 
-def install_shape_hooks(context: RankContext) -> Callable[[], ShapeReport]:
+def install_shape_hooks(
+    context: RankContext, memory: MemoryMeter, regions: CompiledRegions, finder: StandInFinder
+) -> Callable[[], ShapeReport]:
     """Run the calling thread on placeholders from now on, and return the function that reports on it."""
-    mode = ShapeMode(context)
+    mode = ShapeMode(context, memory, regions)
     watch_resizing()
     _watch_reads(mode)
     replace_checkpoints(context)
     register_optimizer_step_post_hook(mode.check_gradients)
     _keep_loaders_real(context)
-    _fuse_kernels()
+    _fuse_rms_norm()
+    build_masks_in_strips()
+    skip_compiled_kernels(mode, finder)
     _replace_fake_mode()
     rewrite_arguments(torch.nn.init, "_no_grad_trunc_normal_", _drop_bounds)
     mode.__enter__()  # type: ignore[no-untyped-call]  # torch leaves it without types
-    return lambda: ShapeReport(mode.memory.peak, (*mode.reads,), (*context.all_groups,))
+    return lambda: ShapeReport(memory.peak, (*mode.reads,), (*context.all_groups,), memory.peak_caveats)
 
 
 def _is_placeholder(x: Tensor) -> bool:
@@ -84,21 +91,18 @@ def _keep_loaders_real(context: RankContext) -> None:
         setattr(owner, name, run_on_data()(getattr(owner, name)))
 
 
-def _fuse_kernels() -> None:
-    """Save what a GPU's kernels save. The CPU stores attention scores for dropout, and float32 copies in RMSNorm."""
-    attend, normalize = F.scaled_dot_product_attention, torch.rms_norm
-
-    def attend_fused(*args: Any, **kwargs: Any) -> Tensor:
-        kwargs.pop("dropout_p", None)
-        without_dropout: list[Any] = [0.0 if index == 4 else x for index, x in enumerate(args)]
-        return attend(*without_dropout, **kwargs)
+def _fuse_rms_norm() -> None:
+    """Save what a GPU's kernel saves, instead of float32 copies."""
+    normalize = torch.rms_norm
+    is_autocast = torch._C._dispatch_has_kernel_for_dispatch_key("aten::rms_norm", torch._C.DispatchKey.AutocastCUDA)
 
     def normalize_fused(input: Tensor, *args: Any, **kwargs: Any) -> Any:
         if not _is_placeholder(input):  # the stand-in would hide a DTensor's communication
             return normalize(input, *args, **kwargs)
+        if is_autocast and torch.is_autocast_enabled("cuda") and input.dtype is not torch.float64:
+            input = input.float()
         return FusedKernels().__torch_function__(normalize, (), (input, *args), kwargs)
 
-    vars(F)["scaled_dot_product_attention"] = BuiltinProxy(attend, attend_fused)
     vars(torch)["rms_norm"] = BuiltinProxy(normalize, normalize_fused)
 
 

@@ -8,39 +8,57 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import cache
-from typing import Any, Literal, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from simdist.launcher.placement import get_place, mark_results
+from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.call_sites import find_call_site
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.rank.operator_counter import OperatorCounter, count_skipped
+from simdist.launcher.rank.operator_counter import (
+    OperatorCounter,
+    count_kernel,
+    count_skipped,
+    find_format,
+    holds_scores,
+)
 from simdist.launcher.shapes import placeholders
-from simdist.launcher.shapes.memory import MemoryMeter, is_counted
+from simdist.launcher.shapes.memory import MemoryMeter, attribute_memory, is_counted
+from simdist.launcher.shapes.operator_classes import (
+    CPU_KEYS,
+    Kind,
+    classify,
+    find_python_kernel,
+    is_allocation,
+    is_fusible,
+)
 from simdist.launcher.shapes.placeholders import get_value, is_float, is_large, is_weight, set_value, to_meta
 from simdist.program.meta_shape_cache import MetaShapeCache
-from simdist.workloads.flops.zero_flop_ops import is_view
 from simdist.workloads.module_adapter.grouped_mm import grouped_mm_in_any_dtype
 
-_Kind = Literal["view", "composite", "wrapper", "read", "like", "overwrite", "compute"]
-_CPU, _META = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU), torch.device("meta")
-#: Namespaces whose kernels only call other operators and process groups.
-_WRAPPERS = ("c10d", "_c10d_functional", "_c10d_functional_autograd", "_dtensor", "fsdp")
-#: Operators that touch no data, although their schemas do not show it.
-_VIEWS = ("_unsafe_view", "unsafe_split", "unsafe_split_with_sizes", "set_", "is_same_size", "is_pinned", "is_set_to")
+_META = torch.device("meta")
+#: The attribute of a storage that was allocated blank.
+_BLANK = "_simdist_blank"
 #: The most elements of a tensor such as ``zeros_like(placeholder)`` that has data. Optimizer state is larger.
 _MAX_LIKE_ELEMENTS = 2**12
 #: A line that reads placeholders this often within one step is taken to be in an endless loop.
 _MAX_READS = 20_000
 #: If more of an optimizer's weights have no gradient after a branch on a placeholder, the branch has skipped them.
 _MAX_UNUSED_SHARE = 0.25
+_COMPILED_NOTE = "the peak memory assumes that torch.compile fuses elementwise operators, without graph breaks"
 _HOST_TRAINING_NOTE = (
     "the script uses CUDA but ran a backward pass on tensors that it had not moved to the GPU, so the peak memory "
     "includes all that depends on the weights, also in host memory"
 )
+
+
+class _NeedsDataError(Exception):
+    """The Python kernel of a custom operator cannot run on placeholders."""
 
 
 class ShapeMode(TorchDispatchMode):
@@ -50,10 +68,16 @@ class ShapeMode(TorchDispatchMode):
         reads: The script's lines that have read a placeholder's value, in order.
     """
 
-    def __init__(self, context: RankContext) -> None:
+    def __init__(self, context: RankContext, memory: MemoryMeter, regions: CompiledRegions) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it without types
         self._context, self._shapes = context, MetaShapeCache(below_autograd=True)
-        self.memory, self.reads = MemoryMeter(context.recorder), dict[str, None]()
+        self.memory = memory
+        self.reads: dict[str, None] = {}
+        self._regions = regions
+        regions.on_exit = lambda results: memory.store_fused(tree_leaves(results))
+        self._is_in_kernel = False
+        #: The custom operators whose Python kernels have failed.
+        self._opaque: set[Any] = set()
         self._trains, self._integer_read, self._branch = False, "", ""
         self._trains_on_host = False
         self._read_counts = Counter[tuple[int, str]]()
@@ -69,27 +93,79 @@ class ShapeMode(TorchDispatchMode):
             return func(*args, **kwargs)
         if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # the subclass first reduces the call to its local tensors
-        kind, inputs = _classify(func), _list_tensors((*args, *kwargs.values()))
+        kind, inputs = classify(func), _list_tensors((*args, *kwargs.values()))
+        if kind == "wrapper" and self._regions.used:
+            self.memory.store_fused(inputs)
         if kind in ("composite", "wrapper"):
             with self:
-                return func.redispatch(_CPU, *args, **kwargs) if kind == "wrapper" else func.decompose(*args, **kwargs)
+                return (
+                    func.redispatch(CPU_KEYS, *args, **kwargs) if kind == "wrapper" else func.decompose(*args, **kwargs)
+                )
         if any(x.layout is not torch.strided for x in inputs) or kwargs.get("layout") not in (None, torch.strided):
             self._context.hub.fail(f"called {func.name()} with a sparse tensor", "dense tensors with --shapes-only")
         for x in inputs:
             if is_weight(x) and get_value(x) is None:
                 set_value(x, 1.0)
         if kind == "view":
+            if self._regions.used and not self._regions.is_active:  # autograd takes over a gradient by detaching it
+                self.memory.store_fused(inputs)
             return func(*args, **kwargs)
+        if kind == "custom" and (out := self._run_python_kernel(func, args, kwargs, inputs)) is not NotImplemented:
+            return out
         if not self._trains and self._context.meter.purpose != "forward":
             self._trains = True
             self.memory.reset_peak()  # a script may build the whole model in host memory before it shards it
         out, flops = self._run(func, kind, args, kwargs, inputs)
         if self._context.uses_cuda:
             mark_results(func, args, kwargs, out)
-        self._count_memory(kind, inputs, _list_tensors([out]), flops)
+        outputs = _list_tensors([out])
+        self._count_memory(func, kind, inputs, outputs, flops)
+        self._label_results(func, kind, outputs, flops)
         return out
 
-    def _count_memory(self, kind: _Kind, inputs: list[Tensor], outputs: list[Tensor], flops: float) -> None:
+    def skip_kernel(self, name: str, operands: list[Tensor], multiplies: bool) -> None:
+        """Count a GPU kernel's traffic, and turn what it may write into placeholders: floats and blank tensors."""
+        kind: CaveatKind = "skipped_matmuls" if multiplies else "skipped_kernels"
+        count_kernel(name, kind, _count_bytes(operands))
+        self.memory.store_fused(operands)
+        for x in operands:
+            is_blank = vars(x.untyped_storage()).pop(_BLANK, False)
+            if is_blank and not is_weight(x):
+                attribute_memory(x, kind)
+            if is_blank or is_float(x):
+                set_value(x, float(is_float(x)))
+
+    def _run_python_kernel(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]) -> Any:
+        """Run the operators within a custom one, or return NotImplemented if it must be skipped as a whole."""
+        kernel = find_python_kernel(op)
+        if kernel is None or op in self._opaque:
+            return NotImplemented
+        self.memory.store_fused(inputs)
+        was_in_kernel = self._is_in_kernel
+        self._is_in_kernel = True
+        try:
+            with self, torch.no_grad():
+                out = kernel(*args, **kwargs)
+        except Exception:  # it needs data, or calls an extension that rejects the CPU in its own way
+            self._opaque.add(op)
+            return NotImplemented
+        finally:
+            self._is_in_kernel = was_in_kernel
+        self.memory.store_fused([out])
+        return out
+
+    def _label_results(self, op: Any, kind: Kind, outputs: list[Tensor], flops: float) -> None:
+        for x in outputs:
+            if is_allocation(op):
+                setattr(x.untyped_storage(), _BLANK, True)
+            if kind == "custom":
+                attribute_memory(x, "skipped_kernels")
+            elif holds_scores(x):
+                attribute_memory(x, "unfused_attention")
+            elif flops and self._context.meter.purpose == "forward" and find_format(op, x.dtype) == "float32":
+                attribute_memory(x, "float32")
+
+    def _count_memory(self, op: Any, kind: Kind, inputs: list[Tensor], outputs: list[Tensor], flops: float) -> None:
         """Count what would be on the GPU. If the script trains on the CPU, that is whatever depends on its weights."""
         context = self._context
         if context.uses_cuda and not self._trains_on_host:
@@ -97,7 +173,11 @@ class ShapeMode(TorchDispatchMode):
             if is_backward and not any(get_place(x).is_gpu for x in inputs):
                 self._trains_on_host = True
                 context.notes.setdefault(_HOST_TRAINING_NOTE)
-            self.memory.count_on_gpu(inputs + outputs)
+            if is_fusible(op) and self._regions.is_active and not any(x.is_meta for x in inputs + outputs):
+                context.notes.setdefault(_COMPILED_NOTE)
+                self.memory.count_fused(inputs, outputs)
+            else:
+                self.memory.count_on_gpu(inputs + outputs)
         elif flops or any(is_counted(x) or (is_weight(x) and not x.is_meta) for x in inputs):
             self.memory.count(outputs if kind == "overwrite" else inputs + outputs)
         elif self._trains and not inputs:  # such as the buffer in which FSDP receives its gradients
@@ -105,6 +185,8 @@ class ShapeMode(TorchDispatchMode):
 
     def read(self, x: Tensor) -> Any:
         """Note that the script reads a placeholder, and return its value as a Python number."""
+        if self._is_in_kernel:
+            raise _NeedsDataError
         self.reads[line := find_call_site("forward").line] = None
         self._read_counts[key := (self._context.recorder.steps, line)] += 1
         if self._read_counts[key] > _MAX_READS:
@@ -134,7 +216,7 @@ class ShapeMode(TorchDispatchMode):
             )
 
     def _run(
-        self, op: Any, kind: _Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]
+        self, op: Any, kind: Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]
     ) -> tuple[Any, float]:
         """Return an operator's result, and its FLOPs if its kernel was skipped."""
         unknown = [x for x in inputs[kind == "overwrite" :] if get_value(x) is not None]
@@ -165,6 +247,8 @@ class ShapeMode(TorchDispatchMode):
             self._reject_shape(f"used the integer that it read at {self._integer_read} as a size")
         if inputs and inputs[0].is_meta and _is_called_from("distributed/tensor/_sharding_prop.py"):
             return out, 0.0
+        if kind == "custom":
+            count_kernel(op._schema.name, "skipped_kernels", _count_bytes(inputs + _list_tensors([out])))
         return out, count_skipped(op, args, kwargs, out)
 
     def _write(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], written: list[Any]) -> Any:
@@ -178,7 +262,7 @@ class ShapeMode(TorchDispatchMode):
         return None if not count else written[0] if count == 1 else tuple(written[-count:])
 
     def _create(
-        self, op: Any, kind: _Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor], unknown: bool
+        self, op: Any, kind: Kind, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor], unknown: bool
     ) -> Any:
         """Return placeholders for an operator's new tensors, or NotImplemented if its kernel should run."""
         if unknown and not op._schema.returns:  # an assertion
@@ -195,7 +279,7 @@ class ShapeMode(TorchDispatchMode):
                 return NotImplemented
             if {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output} & {*op.tags}:
                 self._reject_shape(f"called {op.name()} with an output shape that depends on the data")
-            if isinstance(error, NotImplementedError) or "no fake impl" in str(error):
+            if not self._is_in_kernel and (isinstance(error, NotImplementedError) or "no fake impl" in str(error)):
                 self._context.hub.fail(
                     f"called {op.name()}", "an operator with shapes from torch.library.register_fake"
                 )
@@ -213,29 +297,11 @@ class ShapeMode(TorchDispatchMode):
         return _allocate(meta)
 
     def _reject_shape(self, action: str) -> NoReturn:
+        if self._is_in_kernel:
+            raise _NeedsDataError
         self._context.hub.fail(
             action, "fixed shapes with --shapes-only, such as from torch.where, an expert capacity or a grouped matmul"
         )
-
-
-@cache
-def _classify(op: Any) -> _Kind:
-    name = op._opname
-    if op.namespace in _WRAPPERS:
-        return "wrapper"
-    if op.namespace in ("profiler", "prim") or name in _VIEWS or not torch._C._dispatch_has_kernel(op.name()):
-        return "view"
-    keys = torch._C.DispatchKey
-    has_own_kernel = op.has_kernel_for_any_dispatch_key(_CPU)
-    if torch._C._dispatch_has_kernel_for_dispatch_key(op.name(), keys.CompositeImplicitAutograd) and not has_own_kernel:
-        return "composite"  # it arrives whole only in inference mode
-    if is_view(op) or torch.Tag.inplace_view in op.tags:
-        return "view"
-    if name in ("_local_scalar_dense", "equal", "allclose"):
-        return "read"
-    if (name.endswith("_like") or name.startswith("new_")) and "empty" not in name:
-        return "like"
-    return "overwrite" if name in ("copy_", "fill_", "zero_") else "compute"
 
 
 @cache
@@ -252,6 +318,10 @@ def _list_tensors(values: Iterable[Any]) -> list[Tensor]:
         elif isinstance(value, list | tuple):
             tensors += _list_tensors(value)
     return tensors
+
+
+def _count_bytes(tensors: Iterable[Tensor]) -> int:
+    return sum(min(x.nbytes, x.untyped_storage().nbytes()) for x in tensors)
 
 
 def _allocate(meta: Any) -> Any:

@@ -13,7 +13,7 @@ from simdist.communication.event_log import EventLog
 from simdist.communication.ledger import Ledger
 from simdist.engines.event.step_replay import StepReplay
 from simdist.errors import InputError
-from simdist.launcher.protocol import StepRecord
+from simdist.launcher.protocol import Caveat, StepRecord
 from simdist.runs.event.accounting import StepAccounting
 from simdist.runs.timing_builders import build_compute, build_step_simulator, build_timeline
 from simdist.scenario.timing_config import Conditions
@@ -30,6 +30,7 @@ class LaunchRecord:
     Attributes:
         log: The operations of all ranks.
         step_counts: The number of steps in the log, by rank.
+        caveats: Those of each step, by rank.
     """
 
     def __init__(
@@ -47,6 +48,8 @@ class LaunchRecord:
         #: Each rank's latest step. It is held back, because what follows the last step is counted with it.
         self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
         self._sent = 0
+        self.caveats: list[list[tuple[Caveat, ...]]] = [[] for _ in range(workers)]
+        self._structure_caveats: dict[tuple[int, int], tuple[Caveat, ...]] = {}
         self.started = time.monotonic() if started is None else started
 
     @property
@@ -58,6 +61,7 @@ class LaunchRecord:
         rank, key = record.rank, (record.rank if record.owner is None else record.owner, record.structure)
         if record.waves is not None:
             self._structures[key] = self._intern(record.waves)
+            self._structure_caveats[key] = record.caveats
         waves, metrics = self._structures[key], record.metrics
         if not record.trains and rank in self._latest:
             earlier, earlier_metrics = self._latest.pop(rank)
@@ -65,6 +69,9 @@ class LaunchRecord:
                 [*earlier, *self._intern(join_streams(self._look_up(earlier), self._look_up(waves)))],
                 metrics | earlier_metrics,
             )
+            self.caveats[rank][-1] += self._structure_caveats[key]
+        else:
+            self.caveats[rank].append(self._structure_caveats[key])
         self._commit(rank)
         self._latest[rank] = waves, metrics
         self._replay.run()

@@ -1,0 +1,89 @@
+"""Attribution of the work that may be a fallback of the script, or that is only estimated, to the script's lines."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from simdist.communication.descriptors import ComputeOp
+from simdist.launcher.protocol import Caveat, CaveatKind
+from simdist.launcher.rank.call_sites import find_script_line
+from simdist.pass_operators import PassOperators
+from simdist.workloads.flops.operator_kinds import computes_gradient
+
+
+class _Product(NamedTuple):
+    line: str
+    format: str
+    flops: float
+    call: PassOperators
+
+
+class CaveatTracker:
+    """Collects a step's float32 matmuls, unfused attention and skipped kernels.
+
+    Unfused attention is recognized by a softmax over the result of a batched matmul. From then on, any tensor of that
+    shape is taken to hold scores or their gradient.
+    """
+
+    def __init__(self) -> None:
+        self._products = Counter[tuple[CaveatKind, _Product]]()
+        self._skipped_bytes = Counter[tuple[CaveatKind, str]]()
+        #: The latest operator, if it may be the first to compute scores of its shape: that shape, and the call.
+        self._candidate: tuple[tuple[int, ...] | None, _Product] | None = None
+        self._scores: set[tuple[int, ...]] = set()
+
+    def add_product(self, format: str, flops: float, call: PassOperators, batched: Sequence[Tensor] = ()) -> None:
+        """Take in an operator with FLOPs. ``batched`` has the operands and then the result of a batched matmul."""
+        self._candidate = None
+        if not batched and format != "float32":
+            return
+        product = _Product("" if computes_gradient() else find_script_line(), format, flops, call)
+        if any(map(self.holds_scores, batched)):
+            self._products["unfused_attention", product] += 1
+            return
+        if batched:
+            self._candidate = _describe_matrices(batched[-1]), product
+        if format == "float32":
+            self._products["float32", product] += 1
+
+    def add_softmax(self, x: Tensor) -> None:
+        """Take in the input of a softmax."""
+        if self._candidate is None:
+            return
+        shape, product = self._candidate
+        if shape is not None and shape == _describe_matrices(x):
+            self._scores.add(shape)
+            self._candidate = None
+            self._products["float32", product] -= product.format == "float32"
+            self._products["unfused_attention", product] += 1
+
+    def add_skipped(self, kind: CaveatKind, memory_bytes: int) -> None:
+        """Take in a kernel that did not run."""
+        self._skipped_bytes[kind, find_script_line()] += memory_bytes
+
+    def holds_scores(self, x: Tensor) -> bool:
+        """Return whether ``x`` has the shape of unfused attention's scores."""
+        return bool(self._scores) and _describe_matrices(x) in self._scores
+
+    def take(self) -> tuple[Caveat, ...]:
+        """Return the work since the last call."""
+        caveats = [
+            Caveat(kind, line, ComputeOp(0.0, size, work="elementwise"))
+            for (kind, line), size in self._skipped_bytes.items()
+        ]
+        for (kind, (line, format, flops, call)), count in (+self._products).items():
+            # A faster kernel would take as long to launch.
+            operators = call.scale(count)._replace(calls=0.0)
+            caveats.append(Caveat(kind, line, ComputeOp(count * flops, format=format, operators=operators)))
+        self._products.clear()
+        self._skipped_bytes.clear()
+        return tuple(caveats)
+
+
+def _describe_matrices(x: Tensor) -> tuple[int, ...] | None:
+    """Return what a batch of matrices keeps when it is transposed or its leading dims are merged."""
+    return None if x.is_nested or x.ndim < 3 else (x.numel(), *sorted(x.shape[-2:]))

@@ -1,0 +1,76 @@
+"""The parts of a script that are under ``torch.compile``, which a launch runs eagerly."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+
+class CompiledRegions:
+    """Follows the calls of compiled modules and functions, and their backward passes.
+
+    Attributes:
+        used: Whether the script has compiled anything.
+        on_exit: Called with the results of each outermost region. While it is None, calls are not followed.
+    """
+
+    def __init__(self) -> None:
+        self.used = False
+        self.on_exit: Callable[[Any], None] | None = None
+        self._is_inside = False
+        #: Autograd's sequence numbers at which regions began and ended, in turn.
+        self._bounds: list[int] = []
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the running operator would be compiled."""
+        if self._is_inside:
+            return True
+        node = torch._C._current_autograd_node() if self._bounds else None
+        return node is not None and bisect_right(self._bounds, node._sequence_nr()) % 2 == 1
+
+    def install(self) -> None:
+        """Wrap ``torch.compile``, which also serves ``Module.compile`` and the decorator with options."""
+        original = torch.compile
+
+        @functools.wraps(original)
+        def compile_and_follow(model: Any = None, **options: Any) -> Any:
+            compiled = original(model, **options)
+            if model is None or options.get("disable") or options.get("backend") in ("eager", "aot_eager"):
+                return compiled
+            self.used = True
+            return compiled if self.on_exit is None else self._follow(compiled)
+
+        torch.compile = compile_and_follow
+
+    def _follow(self, compiled: Any) -> Any:
+        if isinstance(compiled, type):
+            return compiled
+        if isinstance(compiled, torch.nn.Module):
+            # This is where Module.compile puts its result. Copies and pickles leave it out.
+            compiled._compiled_call_impl = self._follow(compiled._call_impl)
+            return compiled
+
+        @functools.wraps(compiled)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            if self._is_inside or threading.current_thread() is not threading.main_thread():
+                return compiled(*args, **kwargs)
+            self._cross_bound(True)
+            try:
+                results = compiled(*args, **kwargs)
+            finally:
+                self._cross_bound(False)
+            assert self.on_exit is not None
+            self.on_exit(results)
+            return results
+
+        return run
+
+    def _cross_bound(self, enters: bool) -> None:
+        self._is_inside = enters
+        self._bounds.append(torch._C._autograd._get_sequence_nr())
