@@ -10,6 +10,7 @@ from typing import Any
 from simdist.errors import InputError, format_command
 from simdist.machine.terminal import print_notice
 from simdist.results.imported_losses import describe_ending
+from simdist.runs.launch.caveats import describe_caveats
 from simdist.runs.launch.driver import launch_script
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.resume_validation import check_timing_keys
@@ -100,6 +101,7 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
     """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
     where = f"{summary['workers']} workers at {format_rate(settings.network.bandwidth)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
+    lines[1:1] = describe_caveats(summary)
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
     if memory := summary.get("peak_memory"):

@@ -107,7 +107,9 @@ class StepTracker:
                     self._structures.clear()
                 structure = self._structures[waves] = len(self._structures)
             metrics = {name: _mean(values) for name, values in self._metrics.items()}
-            context.hub.send(StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated))
+            record = StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated)
+            caveats = context.meter.take_caveats()
+            context.hub.send(record._replace(caveats=caveats) if is_new else record)
         if self.has_updated and self.steps:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
         self._metrics.clear()

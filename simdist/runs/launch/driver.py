@@ -131,6 +131,8 @@ def build_spec(settings: LaunchSettings) -> ScriptSpec:
         spawn=_mentions_spawning(script) if script.spawn is None else script.spawn,
         workers=settings.workers,
         seed=settings.seed,
+        device=settings.compute.device,
+        device_bytes=settings.compute.memory_bytes,
         threads=settings.engine.threads or 1,
         flops_per_second=rate if script.compute == "measured" else None,
     )

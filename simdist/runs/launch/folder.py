@@ -16,6 +16,7 @@ from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.folder import summarize_run
+from simdist.runs.launch.caveats import summarize_caveats
 from simdist.runs.launch.headline import count_isolated_groups, summarize_steps
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.timing_builders import build_link_traffic
@@ -116,6 +117,7 @@ class LaunchFolder:
         if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:
             note = f"{groups} groups of ranks never synchronized, so the step time is a lower bound; raise --max-steps"
             summary |= {"isolated_groups": groups, "notes": [*summary["notes"], note]}
+        summary |= summarize_caveats(record.caveats, summary, settings)
         recorder.check_not_moved()
         write_program(recorder.folder / "program.json", record.log, by_step=True)
         recorder.write(ledger, summary, None if running else trace, running=running)

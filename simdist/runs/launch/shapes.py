@@ -19,7 +19,9 @@ def summarize_memory(reports: Sequence[tuple[int, ShapeReport]], compute: Comput
     ranks = [
         {"rank": rank, "in_use_bytes": x.memory.in_use, "reserved_bytes": x.memory.reserved} for rank, x in reports
     ]
-    return assess_memory({**max(ranks, key=lambda entry: entry["reserved_bytes"]), "ranks": ranks}, compute)
+    largest = max(ranks, key=lambda entry: entry["reserved_bytes"])
+    caveats = dict(dict(reports)[largest["rank"]].caveat_bytes)
+    return assess_memory({**largest, "ranks": ranks, "caveat_bytes": caveats}, compute)
 
 
 def assess_memory(memory: Mapping[str, Any], compute: ComputeSettings) -> dict[str, Any]:

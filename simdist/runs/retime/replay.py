@@ -25,6 +25,7 @@ from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.runs.launch.caveats import assess_caveats
 from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.launch.shapes import assess_memory
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
@@ -85,6 +86,8 @@ class RecordedRun(ABC):
         summary = {**self.summary, **priced.summarize()}
         if memory := summary.get("peak_memory"):
             summary["peak_memory"] = assess_memory(memory, priced.conditions.compute)
+        if "caveats" in summary:
+            summary["caveats"] = assess_caveats(summary, priced.conditions)
         return summary
 
 
