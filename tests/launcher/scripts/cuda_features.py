@@ -246,6 +246,14 @@ def check_attention_over_sharded_heads():
     torch.testing.assert_close((results[1].full_tensor(), sharded.grad.full_tensor()), (results[0], whole.grad))
 
 
+def check_latent_attention_over_sharded_heads():
+    x = torch.linspace(-1, 1, 512, device=DEVICE).view(1, 4, 16, 8).requires_grad_()
+    sharded = distribute_tensor(x.detach(), init_device_mesh("cuda", (4,)), [Shard(1)]).requires_grad_()
+    for y in (x, sharded):
+        nn.functional.scaled_dot_product_attention(y, y, y[..., :4]).square().sum().backward()
+    torch.testing.assert_close(sharded.grad.full_tensor(), x.grad)
+
+
 def check_pipeline():
     stage = PipelineStage(model := build_model().to(DEVICE), RANK, 4, DEVICE)
     schedule, x = ScheduleGPipe(stage, 4, loss_fn=nn.functional.mse_loss), torch.ones(4, 8, device=DEVICE)

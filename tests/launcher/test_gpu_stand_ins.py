@@ -1,0 +1,161 @@
+"""A launched script sees the simulated GPU, its kernels cost what they would there, and fallbacks are named."""
+
+import json
+import re
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+import simdist
+from simdist.commands.launch_command import describe_launch
+from simdist.communication.descriptors import ComputeOp
+from simdist.launcher.host_process import run_on_local_host
+from simdist.launcher.nvidia_smi import answer_command
+from simdist.launcher.protocol import ScriptSpec, StepRecord
+from simdist.launcher.rank.cuda_properties import GPU_PROPERTIES
+from simdist.pass_operators import add_operators
+from simdist.runs.launch.caveats import assess_caveats, describe_caveats
+from simdist.runs.launch.files import guard_files
+from simdist.scenario.launch_settings import LaunchSettings
+from simdist.scenario.overrides import override
+from simdist.timing.compute.device_specs import devices
+
+SCRIPTS = Path(__file__).with_name("scripts")
+#: Forward FLOPs of a block of 128 x 128 scores, for two heads of width 8. A sequence has 4 x 4 blocks.
+BLOCK_FLOPS = 2 * 2 * 128**2 * (8 + 8)
+
+
+class Case(NamedTuple):
+    error: str | None
+    ops: list[ComputeOp]
+
+
+def run_cases(folder, mode):
+    file = folder / "outcomes.json"
+    options = {"shapes_only": mode == "shapes", "device": "l40s", "device_bytes": 48e9}
+    spec = ScriptSpec(str(SCRIPTS / "gpu_kernels.py"), (str(file), mode), 1, **options)
+    (folder / "run").mkdir()
+    with guard_files(spec, folder / "run", []) if spec.shapes_only else nullcontext("") as scratch:
+        *messages, outcome = run_on_local_host(replace(spec, scratch=scratch), None)
+    assert outcome.error is None
+    steps = [x for x in messages if isinstance(x, StepRecord)]
+    structures = {step.structure: step.waves for step in steps if step.waves is not None}
+    return {
+        name: Case(error, [op for wave in structures[step.structure] for op in wave if isinstance(op, ComputeOp)])
+        for (name, error), step in zip(json.loads(file.read_text()).items(), steps, strict=False)
+    }
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    return run_cases(tmp_path_factory.mktemp("data"), "data")
+
+
+@pytest.fixture(scope="module")
+def shapes(tmp_path_factory):
+    return run_cases(tmp_path_factory.mktemp("shapes"), "shapes")
+
+
+@pytest.mark.slow
+class TestKernels:
+    def test_values_gradients_and_memory_are_right(self, data, shapes):
+        errors = [x.error for name, x in (*data.items(), *shapes.items()) if x.error and name != "unsupported_option"]
+        assert not errors, "\n".join(errors)
+
+    def test_an_option_without_a_stand_in_is_rejected(self, data):
+        assert "ProgramError: flash_attn_func: got attention_chunk" in data["unsupported_option"].error
+
+    def test_shapes_only_records_the_same_work(self, data, shapes):
+        for name, case in data.items():
+            assert shapes[name].ops == case.ops, name
+
+    @pytest.mark.parametrize(
+        ("name", "blocks", "passes"),
+        [
+            *((name, 10, 3.5) for name in ("sdpa", "sdpa_dropout", "sdpa_five_dims", "flash", "flash_qkvpacked")),
+            *((name, 7, 3.5) for name in ("flex_window", "flash_window", "flash_varlen", "torch_varlen")),
+            *((name, 16, 3.5) for name in ("sdpa_learned_bias", "flex_unmasked")),
+            ("flex_blocks", 4, 3.5),
+            ("sdpa_latent", 2 * 10, 3.5),
+            ("sdpa_checkpointed", 2 * 10, 4.5),
+            ("sdpa_inference", 2 * 16, 1),
+        ],
+    )
+    def test_attention_costs_only_the_blocks_that_its_mask_keeps(self, data, name, blocks, passes):
+        operators = add_operators(op.operators for op in data[name].ops)
+        assert operators.attention_executed == pytest.approx(passes * blocks * BLOCK_FLOPS)
+        assert operators.attention_flops == sum(op.flops for op in data[name].ops)
+
+    def test_the_math_backend_stays_unfused(self, data):
+        assert add_operators(op.operators for op in data["sdpa_math"].ops).attention_flops == 0
+
+    @pytest.mark.parametrize(
+        ("name", "format"),
+        [
+            *((name, "float32") for name in ("float32", "convolution_without_tf32")),
+            *((name, "tf32") for name in ("convolution", "allow_tf32", "matmul_precision")),
+            ("autocast", "bfloat16"),
+        ],
+    )
+    def test_the_flags_of_the_script_select_the_rate(self, data, name, format):
+        assert {op.format for op in data[name].ops} == {format}
+
+    @pytest.mark.parametrize("name", ["triton", "opaque_operator"])
+    def test_a_skipped_kernel_moves_each_operand_once(self, shapes, name):
+        assert [(op.flops, op.memory_bytes, op.kernels) for op in shapes[name].ops] == [(0, 2 * 4 * 1024, 1)]
+
+
+@pytest.fixture(scope="module")
+def fallbacks(tmp_path_factory):
+    out = tmp_path_factory.mktemp("fallbacks") / "run"
+    return simdist.launch(SCRIPTS / "fallbacks.py", workers=1, out=out, settings={"launch.shapes_only": True})
+
+
+@pytest.mark.slow
+class TestHeadline:
+    @pytest.mark.parametrize(
+        ("kind", "sentence"),
+        [
+            ("float32", r"float32 matmuls take \d+% of the step"),
+            ("unfused_attention", r"Unfused attention takes \d+% of the step and \d+% of the peak memory"),
+            ("skipped_kernels", r"Skipped GPU kernels take \d+% of the step"),
+            ("skipped_matmuls", "omits the FLOPs .* matrices"),
+        ],
+    )
+    def test_each_kind_is_named_with_its_line(self, fallbacks, kind, sentence):
+        line = (SCRIPTS / "fallbacks.py").read_text().partition(f"# {kind}")[0].count("\n") + 1
+        headline = describe_launch(fallbacks.summary, LaunchSettings(**fallbacks.settings))
+        assert re.search(rf"{sentence} \(fallbacks.py:{line}\)", headline)
+
+    def test_the_shares_add_up_to_the_step(self, fallbacks):
+        assert sum(entry["step_share"] for entry in fallbacks.summary["caveats"]) == pytest.approx(1, abs=0.01)
+
+    def test_skipped_kernels_are_listed(self, fallbacks):
+        assert any(note.endswith("copy_kernel, square_kernel") for note in fallbacks.summary["notes"])
+
+    @pytest.mark.parametrize(("changes", "slowdown"), [({"compute.tf32": True}, 1), ({}, 10)])
+    def test_float32_is_not_named_where_it_matters_little(self, fallbacks, changes, slowdown):
+        summary = {**fallbacks.summary, "step_seconds": slowdown * fallbacks.summary["step_seconds"]}
+        caveats = assess_caveats(summary, override(LaunchSettings(**fallbacks.settings), changes))
+        assert "float32" not in "".join(describe_caveats({"caveats": caveats}))
+
+
+def test_every_gpu_preset_has_properties():
+    assert set(GPU_PROPERTIES) == {name for name in devices.names() if devices.get(name).kernels}
+
+
+@pytest.mark.parametrize(
+    ("command", "lines"),
+    [
+        ("-L -i 1", ["GPU 1: X (UUID: GPU-simdist-1)"]),
+        ("--query-gpu=memory.used --format=csv,noheader,nounits", ["0", "0"]),
+        ("--query-gpu=gpu_name,memory.total --format=csv --id=0", ["name, memory.total [MiB]", "X, 8 MiB"]),
+        ("--query-compute-apps=pid --format=csv,noheader", []),
+    ],
+)
+def test_nvidia_smi_answers_queries(monkeypatch, command, lines):
+    monkeypatch.setenv("SIMDIST_GPUS", json.dumps({"name": "X", "count": 2, "memory.total": 8}))
+    assert answer_command(command.split()) == lines
