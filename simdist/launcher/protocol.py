@@ -140,7 +140,7 @@ CaveatKind: TypeAlias = Literal["float32", "unfused_attention", "skipped_kernels
 
 
 class Caveat(NamedTuple):
-    """A part of a step's work that may differ on a GPU, and the script's line, which gradients do not have."""
+    """A part of a step's work that may differ on a GPU, and the script's line, if it has one."""
 
     kind: CaveatKind
     line: str

@@ -97,7 +97,7 @@ class TestKernels:
         [
             *((name, "float32") for name in ("float32", "convolution_without_tf32")),
             *((name, "tf32") for name in ("convolution", "allow_tf32", "matmul_precision")),
-            ("autocast", "bfloat16"),
+            *((name, "bfloat16") for name in ("autocast", "float32_accumulator")),
         ],
     )
     def test_the_flags_of_the_script_select_the_rate(self, data, name, format):

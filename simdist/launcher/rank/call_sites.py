@@ -78,9 +78,11 @@ def find_call_site(phase: str) -> CallSite:
 
 
 def find_script_line() -> str:
-    """Return the ``line`` of :func:`find_call_site`, without reading the whole stack."""
+    """Return the ``line`` of :func:`find_call_site`, or "" within one of autograd's own gradient formulas."""
     frame = sys._getframe(1)
     while frame.f_back is not None and _classify(frame.f_code.co_filename, frame.f_code.co_name)[1]:
+        if frame.f_code.co_name == "_engine_run_backward":
+            return ""
         frame = frame.f_back
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 

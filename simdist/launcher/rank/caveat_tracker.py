@@ -12,7 +12,6 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.launcher.protocol import Caveat, CaveatKind
 from simdist.launcher.rank.call_sites import find_script_line
 from simdist.pass_operators import PassOperators
-from simdist.workloads.flops.operator_kinds import computes_gradient
 
 
 class _Product(NamedTuple):
@@ -41,7 +40,7 @@ class CaveatTracker:
         self._candidate = None
         if not batched and format != "float32":
             return
-        product = _Product("" if computes_gradient() else find_script_line(), format, flops, call)
+        product = _Product(find_script_line(), format, flops, call)
         if any(map(self.holds_scores, batched)):
             self._products["unfused_attention", product] += 1
             return

@@ -53,7 +53,7 @@ class CompiledRegions:
             return compiled
         if isinstance(compiled, torch.nn.Module):
             # This is where Module.compile puts its result. Copies and pickles leave it out.
-            compiled._compiled_call_impl = self._follow(compiled._call_impl)
+            compiled._compiled_call_impl = self._follow(lambda *args, **kwargs: compiled._call_impl(*args, **kwargs))
             return compiled
 
         @functools.wraps(compiled)

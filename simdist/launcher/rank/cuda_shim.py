@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from simdist.launcher.kernels.flex import fuse_flex_attention
+from simdist.launcher.kernels.matmul import provide_mixed_matmuls
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
@@ -56,6 +57,7 @@ def install_cuda_shim(context: RankContext, notes: list[str], memory: MemoryMete
     device.on_first_use += [
         lambda: fuse_flex_attention(context, lambda: regions.used),
         extend_autocast,
+        provide_mixed_matmuls,
         _rename_checkpointed_attention,
     ]
     device.on_first_use += [lambda: report_places(device, context.spec.cuda_available, context.spec.shapes_only)]

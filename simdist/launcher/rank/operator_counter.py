@@ -124,9 +124,10 @@ class OperatorCounter:
 
     def _add(self, op: Any, args: Any, kwargs: dict[str, Any], out: Any, flops: float) -> None:
         call = describe_call(op, make_operation(op, args, kwargs, out), flops, computes_gradient())
-        self._add_call(op, args, out, find_format(op, next(tensors_in(args)).dtype), flops, call)
+        self._add_call(op, args, out, flops, call)
 
-    def _add_call(self, op: Any, args: Any, out: Any, format: MatmulDtype, flops: float, call: PassOperators) -> None:
+    def _add_call(self, op: Any, args: Any, out: Any, flops: float, call: PassOperators) -> None:
+        format = find_format(op, args)
         factorizes = _classify_precision(op) is None
         self.flops[factorizes, format] += flops
         self.calls[factorizes, format][call] += 1
@@ -134,8 +135,11 @@ class OperatorCounter:
             self.caveats.add_product(format, flops, call, (*args[-2:], out) if op in _BATCHED_PRODUCTS else ())
 
 
-def find_format(op: Any, dtype: torch.dtype) -> MatmulDtype:
+def find_format(op: Any, args: Any) -> MatmulDtype:
     """Return the dtype in which a GPU would run an operator, under the script's current TF32 flags."""
+    # The first argument of these is only added to the product, and may be wider than its factors.
+    first = args[1] if op._opname in ("addmm", "baddbmm") else args[0]
+    dtype = (first if isinstance(first, torch.Tensor) else next(tensors_in(args))).dtype
     if dtype is not torch.float32:
         return to_matmul_dtype(dtype)
     flag = _classify_precision(op)
@@ -242,7 +246,7 @@ def _make_product_kernel(op: Any) -> Callable[..., Any]:
             counts[shapes] = flops, describe_call(op, operation, flops, backward)
         flops, call = counts[shapes]
         if flops:
-            counter._add_call(op, args, out, find_format(op, out.dtype), flops, call)
+            counter._add_call(op, args, out, flops, call)
         return out
 
     return multiply

@@ -120,7 +120,7 @@ class ShapeMode(TorchDispatchMode):
             mark_results(func, args, kwargs, out)
         outputs = _list_tensors([out])
         self._count_memory(func, kind, inputs, outputs, flops)
-        self._label_results(func, kind, outputs, flops)
+        self._label_results(func, kind, inputs, outputs, flops)
         return out
 
     def skip_kernel(self, name: str, operands: list[Tensor], multiplies: bool) -> None:
@@ -154,7 +154,7 @@ class ShapeMode(TorchDispatchMode):
         self.memory.store_fused([out])
         return out
 
-    def _label_results(self, op: Any, kind: Kind, outputs: list[Tensor], flops: float) -> None:
+    def _label_results(self, op: Any, kind: Kind, inputs: list[Tensor], outputs: list[Tensor], flops: float) -> None:
         for x in outputs:
             if is_allocation(op):
                 setattr(x.untyped_storage(), _BLANK, True)
@@ -162,7 +162,7 @@ class ShapeMode(TorchDispatchMode):
                 attribute_memory(x, "skipped_kernels")
             elif holds_scores(x):
                 attribute_memory(x, "unfused_attention")
-            elif flops and self._context.meter.purpose == "forward" and find_format(op, x.dtype) == "float32":
+            elif flops and self._context.meter.purpose == "forward" and find_format(op, inputs) == "float32":
                 attribute_memory(x, "float32")
 
     def _count_memory(self, op: Any, kind: Kind, inputs: list[Tensor], outputs: list[Tensor], flops: float) -> None:

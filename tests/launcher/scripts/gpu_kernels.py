@@ -2,10 +2,12 @@
 
 import json
 import math
+import os
 import subprocess
 import sys
 import traceback
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import flash_attn
@@ -196,6 +198,21 @@ def case_autocast():
         narrow.append(half.index_put([POSITIONS[:1]], half[0]))
     assert {x.dtype for x in widened} == {torch.float32}
     assert {x.dtype for x in narrow} == {torch.bfloat16}
+
+
+def case_float32_accumulator():
+    half = torch.ones(4, 4, device="cuda", dtype=torch.bfloat16)
+    total = torch.mm(half, half, out_dtype=torch.float32)
+    torch.addmm(total, half, half, out_dtype=torch.float32, alpha=1000.25, out=total)
+    assert total[0].tolist() == [4005] * 4
+
+
+def case_hub_kernels():
+    if HAS_DATA and find_spec("kernels"):
+        os.environ["HF_HUB_OFFLINE"] = "1"
+        import kernels
+
+        assert kernels.get_kernel("any/flash-attn3").flash_attn_func is flash_attn_interface.flash_attn_func
 
 
 def case_device():
