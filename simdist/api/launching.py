@@ -9,16 +9,22 @@ from typing import Any
 from simdist.api.results import Run
 from simdist.machine.terminal import print_notice
 from simdist.results.io.run_reader import read_run
+from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.launch.driver import launch_script
+from simdist.runs.launch.layout import LaunchLayout
 from simdist.runs.measured_step import parse_measured_step
-from simdist.scenario.launch_settings import configure_launch
 
 
 def launch(
     script: str | Path,
     args: Sequence[object] = (),
     *,
-    workers: int,
+    workers: int | None = None,
+    nodes: int | None = None,
+    sites: int | None = None,
+    gpus_per_site: int | None = None,
+    link: str | None = None,
+    cluster: Cluster | None = None,
     out: str | Path | None = None,
     settings: Mapping[str, Any] | None = None,
     wire: Mapping[str, str] | None = None,
@@ -36,7 +42,9 @@ def launch(
 
     Args:
         script, args: the Python file and its command-line arguments.
-        workers: the number of ranks.
+        workers: the number of ranks. Defaults to the GPUs of the sites.
+        nodes: the number of servers. With several, the ranks of each share its fast links and one link to the others.
+        sites, gpus_per_site, link, cluster: the sites that the ranks fill in order, as for :func:`simdist.plan`.
         out: a new folder for the results. Defaults to ``runs/NAME`` for the script ``NAME.py``.
         settings: overrides by dotted key, under ``network``, ``compute``, ``overlap``, ``engine`` and ``launch``.
         wire: a lossy codec for each operation that is to be encoded, such as ``{"all_gather": "int8"}``.
@@ -59,9 +67,8 @@ def launch(
         "shapes_only": shapes_only,
         "max_steps": max_steps,
     }
-    resolved = configure_launch(
-        section, workers, {**({} if losses is None else {"losses": losses}), **(settings or {})}
-    )
+    layout = LaunchLayout(workers, nodes, None, sites, gpus_per_site, link, parse_cluster(cluster))
+    resolved = layout.configure(section, {**({} if losses is None else {"losses": losses}), **(settings or {})})
     step = parse_measured_step(measured, measured_on)
     path = None if out is None else Path(out)
     folder = launch_script(resolved, path, ray_address=ray_address, log=print_notice, measured=step)

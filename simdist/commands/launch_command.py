@@ -1,4 +1,4 @@
-"""``simdist launch``: its torchrun-style options, and the summary that it prints."""
+"""``simdist launch``: the launch, and the summary that it prints."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 from simdist.errors import InputError, format_command
 from simdist.machine.terminal import print_notice
+from simdist.network.builtin_topologies.sites import Sites
 from simdist.results.imported_losses import describe_ending
 from simdist.runs.launch.driver import launch_script
 from simdist.runs.measured_step import MeasuredStep
@@ -22,28 +23,6 @@ from simdist.units import SECONDS_PER_DAY, format_days, format_rate, format_size
 
 #: Number of kinds of communication that the summary lists.
 _MAX_LISTED = 5
-
-
-def count_workers(
-    workers: int | None, per_node: int | None, nodes: int | None, standalone: bool
-) -> tuple[int, int | None]:
-    """Return the number of ranks, and of ranks per node if there are several nodes.
-
-    Raises:
-        InputError: if the options give no number of ranks, or contradict each other.
-    """
-    if standalone and (nodes or 1) > 1:
-        raise InputError(f"--standalone: got it with --nnodes {nodes}; expected one node")
-    if workers is None:
-        if per_node is None:
-            raise InputError(
-                "--workers: got no number of ranks; expected, for example, `simdist launch --workers 8 train.py`"
-            )
-        workers = per_node * (nodes or 1)
-    per_node = per_node or workers // (nodes or 1)
-    if per_node * (nodes or workers // max(1, per_node)) != workers:
-        raise InputError(f"--workers: got {workers}; expected the product of --nproc-per-node and --nnodes")
-    return workers, None if per_node == workers else per_node
 
 
 def parse_wire(texts: Sequence[str]) -> dict[str, str]:
@@ -98,7 +77,7 @@ def run_launch(
 
 def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str:
     """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
-    where = f"{summary['workers']} workers at {format_rate(settings.network.bandwidth)}"
+    where = f"{summary['workers']} workers {_describe_links(settings)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
@@ -108,6 +87,19 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
         sizes = f"{used} in use, {reserved} reserved"
         lines.insert(1, f"Peak memory: {memory['verdict']} ({sizes}{capacity}, on rank {memory['rank']}).")
     return "\n".join(lines)
+
+
+def _describe_links(settings: LaunchSettings) -> str:
+    network = settings.network
+    if not isinstance(network, Sites):
+        return f"at {format_rate(network.bandwidth)}"
+    sites = len(network.clusters(network.hosts_needed(settings.workers)))
+    if sites == 1:
+        return "at one site"
+    rates = [rate for site in range(sites) for rate in network.get_link(site)[:2]]
+    span = " to ".join(map(format_rate, sorted({min(rates), max(rates)})))
+    kind = "nodes" if sites * (settings.launch.workers_per_node or 0) == settings.workers else "sites"
+    return f"at {span} between {sites} {kind}"
 
 
 def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:

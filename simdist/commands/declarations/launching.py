@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -22,28 +24,50 @@ from simdist.commands.options import (
     prepend_network,
 )
 from simdist.commands.output import handle_output
+from simdist.commands.torchrun_options import (
+    PER_DEVICE,
+    Program,
+    TorchrunCommand,
+    find_python_program,
+    parse_nodes,
+    parse_ranks_per_node,
+)
+from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
 
 app = typer.Typer()
 
 
 @app.command(
+    cls=TorchrunCommand,
     # As with torchrun, everything after the script belongs to the script.
     context_settings={"allow_interspersed_args": False},
-    epilog=example("simdist launch --workers 8 --set network.bandwidth=1Gbit/s train.py --lr 0.1"),
+    epilog=example("simdist launch --nnodes 2 --nproc-per-node 4 --link 1Gbit/s train.py --lr 1"),
 )
 @handle_output
 def launch(
-    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that runs under torchrun.")],
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="The script's arguments.")] = None,
+    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file, followed by its arguments.")],
+    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", hidden=True)] = None,
     workers: Annotated[int | None, typer.Option("--workers", min=1, metavar="N", help="Number of ranks.")] = None,
-    per_node: Annotated[
-        int | None,
-        typer.Option(
-            "--nproc-per-node", "--nproc_per_node", min=1, metavar="N", help="Ranks per node, as for torchrun."
-        ),
+    sites: Annotated[
+        int | None, typer.Option("--sites", metavar="N", help="Equal sites; also --gpus-per-site N.")
     ] = None,
-    nodes: Annotated[int | None, typer.Option("--nnodes", min=1, metavar="N", help="Nodes, as for torchrun.")] = None,
-    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as with python -m.")] = False,
+    gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)] = None,
+    site: Annotated[
+        list[str] | None,
+        typer.Option("--site", metavar="GPUS[,LINK]", help="A site, as 4xa100; repeatable. Or --cluster FILE."),
+    ] = None,
+    cluster: Annotated[Path | None, typer.Option("--cluster", metavar="FILE", hidden=True)] = None,
+    link: Annotated[
+        str | None, typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link, as for `simdist plan`.")
+    ] = None,
+    # torchrun's help describes the next five options.
+    per_node: Annotated[
+        str | None, typer.Option("--nproc-per-node", "--nproc_per_node", metavar="N", hidden=True)
+    ] = None,
+    nodes: Annotated[str | None, typer.Option("--nnodes", metavar="N", hidden=True)] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", hidden=True)] = False,
+    no_python: Annotated[bool, typer.Option("--no-python", hidden=True)] = False,
     standalone: Annotated[bool, typer.Option("--standalone", hidden=True)] = False,
     shapes_only: Annotated[bool, typer.Option("--shapes-only", help="Run without data, at any size.")] = False,
     max_steps: Annotated[
@@ -77,18 +101,22 @@ def launch(
     quiet: QUIET = False,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Run a torch.distributed script under a simulated network."""
-    from simdist.commands.launch_command import count_workers, parse_wire, run_launch
+    """Run a script on a simulated network, with torchrun's options."""
+    from simdist.commands.launch_command import parse_wire, run_launch
+    from simdist.runs.estimate.site_specs import parse_cluster
+    from simdist.runs.launch.layout import SERVER_SIZE, LaunchLayout
     from simdist.runs.measured_step import parse_measured_step
-    from simdist.scenario.launch_settings import configure_launch
     from simdist.scenario.overrides import parse_over, parse_set
 
-    workers, per_node = count_workers(workers, per_node, nodes, standalone)
+    if site and cluster:
+        raise InputError(f"--site: got it with --cluster {cluster}; expected only one of them")
+    ranks = workers, parse_nodes(nodes, standalone), parse_ranks_per_node(per_node)
+    layout = LaunchLayout(*ranks, sites, gpus_per_site, link, parse_cluster(cluster or site))
+    if per_node in PER_DEVICE and not (workers or layout.has_sites):
+        layout = replace(layout, per_node=SERVER_SIZE)
+    program = Program(script, args or [], module)
     section = {
-        "script": script,
-        "args": args or [],
-        "module": module,
-        "workers_per_node": per_node,
+        **(find_python_program(program) if no_python else program)._asdict(),
         "wire": parse_wire(wire or []),
         "loss_pattern": loss_pattern,
         "shapes_only": shapes_only,
@@ -98,7 +126,12 @@ def launch(
     curve = {"file": losses, "run": loss_run, **columns, "token_column": token_column}
     overrides = parse_set(collect_overrides(prepend_network(network, changes), engine))
     overrides |= {f"losses.{key}": value for key, value in curve.items() if value is not None}
-    settings = configure_launch(section, workers, overrides)
     step = parse_measured_step(measured, parse_set(measured_on or []))
     varied = parse_over(over or [])
+    settings = layout.configure(section, overrides, varied)
+    is_one_node = (per_node or nodes) and settings.launch.workers_per_node is None and settings.workers > 1
+    if is_one_node and not (layout.has_sites or "network.topology" in overrides | varied):
+        print_notice(
+            "the ranks of a single node are joined by the simulated network; for its fast links, add --sites 1"
+        )
     return run_launch(settings, out, ray_address, quiet=quiet, as_json=as_json, over=varied, measured=step)

@@ -20,6 +20,7 @@ from simdist.runs.folder import create_run_folder
 from simdist.runs.launch.files import guard_files
 from simdist.runs.launch.folder import LaunchFolder
 from simdist.runs.launch.imported_losses import extend_launch, read_losses
+from simdist.runs.launch.layout import review_nodes
 from simdist.runs.launch.measured_speed import MeasuredLaunch
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.launch.shapes import review_shapes, summarize_memory
@@ -95,6 +96,7 @@ def launch_script(
         if status != "done":
             results.record.finish(complete=False)
         notes = [
+            *review_nodes(settings),
             *speed.notes,
             *outcome.notes,
             *review_shapes(outcome.shapes),
