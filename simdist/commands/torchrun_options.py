@@ -114,5 +114,5 @@ def find_python_program(command: Program) -> Program:
         if re.match(rb"#!.*python", file.readline(1024)):
             return Program(path, command.args)
     raise InputError(
-        f"--no-python: got {command.script!r}; expected an executable Python script, `python FILE` or `python -m MODULE`"
+        f"--no-python: got {command.script!r}; expected a script in Python, `python FILE` or `python -m MODULE`"
     )

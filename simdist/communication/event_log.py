@@ -10,6 +10,8 @@ from simdist.communication.descriptors import WaveOps
 
 #: A completed step and its metrics.
 StepMetrics: TypeAlias = "tuple[int, dict[str, Any]]"
+#: The metric of a launched script with the number of a DDP hook's warm-up steps that a step stands for.
+WARMUP_COLUMN = "hook_warmup_steps"
 
 
 class WorkerTurn(NamedTuple):

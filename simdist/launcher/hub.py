@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from simdist.communication.event_log import WARMUP_COLUMN
 from simdist.launcher.collectives import calls_agree, compute_outputs, describe_call, find_placeholder, name_ranks
 from simdist.launcher.protocol import Call, Exit, Failure, NoData, Outcome, Reply, StepRecord, StoreRequest, Wait
 from simdist.launcher.shapes.roles import MissingRanksError
@@ -100,6 +101,8 @@ class Hub:
         elif isinstance(message, StepRecord):
             self._retries.clear()
             self._steps[rank] += message.trains
+            if message.metrics.get(WARMUP_COLUMN, 0) > 1:  # max_steps counts from the end of a shortened warm-up
+                self._steps[rank] = 0
             if rank not in self._errors:  # the step would lack the communication that failed
                 self._on_step(message)
         elif isinstance(message, Failure):

@@ -13,6 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from simdist.communication.event_log import WARMUP_COLUMN
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
+
 #: The columns of the ledger that the choice depends on. None of them depends on the network.
 TRAFFIC_COLUMNS = ("step", "axis", "op", "purpose", "payload_bytes")
 #: The fraction of a process group's bytes by which periods may differ.
@@ -54,12 +57,33 @@ class SteadySteps(NamedTuple):
         repeated = (self.weigh(self.first) - 1) * (totals[self.first - 1] - before)
         return float(totals[self.last - 1] - before + repeated) / self.length
 
+    def summarize(self, columns: Mapping[str, Any]) -> dict[str, float]:
+        """Return the means of the times and bytes in ``steps.parquet``, under the keys of ``summary.json``."""
+        names = (*STEP_TIME_COLUMNS, "sent_bytes_per_worker")
+        return {f"{name}_per_step": self.average(np.cumsum(columns[name])) for name in names}
 
-def find_steady_steps(ledger: Mapping[str, Sequence[Any]], steps: int) -> SteadySteps:
-    """Return the latest whole periods of a run with ``steps`` steps, given the ledger's ``TRAFFIC_COLUMNS``."""
-    if steps < 3:
-        return SteadySteps(1, steps, None)
+
+def count_warmup_steps(rows: Sequence[Mapping[str, Any]]) -> int:
+    """Return the number of steps up to the end of a DDP hook's warm-up."""
+    return max((step for step, row in enumerate(rows, 1) if row.get(WARMUP_COLUMN)), default=0)
+
+
+def find_steady_steps(ledger: Mapping[str, Sequence[Any]], steps: int, warmup: int = 0) -> SteadySteps:
+    """Return the latest whole periods of a run with ``steps`` steps, given the ledger's ``TRAFFIC_COLUMNS``.
+
+    The first ``warmup`` steps are left out, unless there are no others.
+    """
+    warmup = warmup if warmup < steps else 0
+    if steps - warmup < 3:
+        return SteadySteps(warmup + 1, steps, None)
     kinds, traffic = _tabulate_traffic(ledger, steps)
+    steady = _select_periods(kinds, traffic[warmup:])
+    note = f"counted from the end of the warm-up, {steady.note}" if warmup and steady.note else steady.note
+    return SteadySteps(steady.first + warmup, steady.last + warmup, steady.period, note)
+
+
+def _select_periods(kinds: Sequence[tuple[str, str, str]], traffic: NDArray[np.float64]) -> SteadySteps:
+    steps = len(traffic)
     inner = traffic[1:-1]
     # Compare within each group, because a few bytes between sites can take longer than many within a site.
     by_group: dict[str, float] = defaultdict(float)

@@ -19,6 +19,7 @@ class RankContext:
         unfetched: The posted calls whose outputs have not been fetched, oldest first, by the function that does so.
         backward_streams: The streams of the futures created in this backward pass, which DDP waits for at its end.
         before_message: Called before a message of a pipeline schedule is recorded.
+        on_comm_hook: Called with the state of each communication hook that DDP is given.
         all_groups: The members of every process group created so far.
         groups: The same for the groups that include this rank.
         drains: For each of those groups, the function that waits for its collectives.
@@ -34,6 +35,7 @@ class RankContext:
     unfetched: dict[Callable[..., bool], Call] = field(default_factory=dict)
     backward_streams: list[Lane] = field(default_factory=list)
     before_message: Callable[[], None] = lambda: None
+    on_comm_hook: Callable[[object], None] = lambda state: None
     all_groups: list[tuple[int, ...]] = field(default_factory=list)
     groups: list[tuple[int, ...]] = field(default_factory=list)
     drains: list[Callable[[], None]] = field(default_factory=list)

@@ -3,7 +3,7 @@
 A step contains an optimizer update and whatever follows it, such as logging, evaluation or an outer synchronization.
 It ends when the next training pass begins: at a module's forward pass with gradients enabled, or at a message of
 ``torch.distributed.pipelining``, with which a later stage begins. A script that calls no module ends its step with the
-update.
+update. Without an optimizer, a step ends when the next pass finds that the weights have changed.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from simdist.communication.descriptors import StepOps
+from simdist.communication.event_log import WARMUP_COLUMN
 from simdist.launcher.protocol import StepLimitReached, StepRecord
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.hook_warmup import HookWarmup
+from simdist.launcher.rank.weight_watcher import WeightWatcher
 from simdist.program.state_serialization import iter_tensors
 
 #: Number of recent distinct steps that are sent only once.
@@ -53,6 +56,8 @@ class StepTracker:
         self._running: Optimizer | None = None
         self._update = ExitStack()
         self._forward_hook: RemovableHandle | None = None
+        self._warmup = HookWarmup(context.spec)
+        self._weights = WeightWatcher(context)
         self.claim()
 
     def claim(self) -> None:
@@ -71,13 +76,24 @@ class StepTracker:
         add_hooks, run_backward = optimizer.profile_hook_step, autograd._engine_run_backward
 
         def count_backward(*args: Any, **kwargs: Any) -> Any:
-            self._backwards += self._context.meter.purpose != "backward"
-            return run_backward(*args, **kwargs)
+            if self._context.meter.purpose == "backward":
+                return run_backward(*args, **kwargs)
+            self._find_own_update()
+            self._backwards += 1
+            result = run_backward(*args, **kwargs)
+            if self._is_owner and self._weights.remember():
+                self._watch_forward()
+            return result
+
+        def wrap_step(step: Callable[..., Any]) -> Callable[..., Any]:
+            self._weights.expects_optimizer = True
+            return self._wrap_update(add_hooks(step))
 
         # Unlike torch's global hooks, a wrapper also learns that an update has raised.
-        optimizer.profile_hook_step = staticmethod(lambda step: self._wrap_update(add_hooks(step)))
+        optimizer.profile_hook_step = staticmethod(wrap_step)
         scaler.step, autograd._engine_run_backward = self._wrap_scaler(scaler.step), count_backward
         self._context.before_message = self._end_if_updated
+        self._context.on_comm_hook = self._warmup.watch
         self._watch_forward()
 
     def log(self, metrics: Mapping[str, SupportsFloat], end_step: bool = False) -> None:
@@ -89,6 +105,7 @@ class StepTracker:
             if name == "lr" or not self._context.spec.shapes_only:  # any other may come from a placeholder
                 self._metrics[name].append(number)
         if end_step:
+            self._weights.stop()
             # Before the first such call, the update may have ended this step already.
             ended = self.steps > 0 and not (self._explicit or self._uses_modules or self._has_run_backward)
             self._explicit, self.has_updated = True, not ended
@@ -97,6 +114,7 @@ class StepTracker:
     def end_step(self) -> None:
         """Send what has been recorded since the last step ended. Without an update, it continues that step."""
         context = self._context
+        self._take_own_update()  # the script's last
         waves = context.recorder.end_step()
         with context.meter.pause():
             for fetch, call in list(context.unfetched.items()):
@@ -107,6 +125,8 @@ class StepTracker:
                     self._structures.clear()
                 structure = self._structures[waves] = len(self._structures)
             metrics = {name: _mean(values) for name, values in self._metrics.items()}
+            if self.has_updated and (stands_for := self._warmup.end_step()):
+                metrics[WARMUP_COLUMN] = float(stands_for)
             context.hub.send(StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated))
         if self.has_updated and self.steps:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
@@ -116,7 +136,8 @@ class StepTracker:
 
     def list_notes(self) -> list[str]:
         """Return the reasons for which the recorded steps may not be the script's."""
-        notes, counts = [], self._backwards_per_step - {0}
+        notes = [*self._warmup.list_notes(self.steps), *self._weights.list_notes()]
+        counts = self._backwards_per_step - {0}
         if self._stopped:
             notes.append(
                 f"--max-steps ended the script after {self.steps} steps, so rarer communication, such as an outer "
@@ -152,14 +173,30 @@ class StepTracker:
             self._forward_hook, self._uses_modules = None, True
             self._end_if_updated()
 
+    def _take_own_update(self) -> bool:
+        """Record an update that the script has made without an optimizer, and return whether there was one."""
+        if self._running is not None or not self._is_owner or not self._weights.find_update():
+            return False
+        with self._attribute_to_optimizer(""):
+            self._context.meter.add_update(3 * sum(map(_count_local_bytes, self._weights.list_weights())))
+        self.has_updated = True
+        return True
+
+    def _find_own_update(self) -> None:
+        if self._take_own_update():
+            self._exit_if_stopped()
+            self._advance()
+
     def _end_if_updated(self) -> None:
+        self._find_own_update()
         if self.has_updated and not self._explicit and self._running is None:
             self._advance()
 
     def _advance(self) -> None:
         """End the step, and the script if that was its last."""
         self.end_step()
-        if self.steps == self._context.spec.max_steps and not self._stopped:
+        counted = self.steps - (self._warmup.steps if self._warmup.is_shortened else 0)
+        if counted == self._context.spec.max_steps and not self._stopped:
             self._stopped = True
             self._watch_forward()
             raise StepLimitReached
@@ -213,21 +250,31 @@ class StepTracker:
 
     @contextmanager
     def _record_update(self, optimizer: Optimizer) -> Iterator[None]:
+        self._running = optimizer
+        try:
+            method = type(optimizer).__name__.lower()
+            with self._attribute_to_optimizer(method), self._context.meter.watch_update(optimizer):
+                yield
+        finally:
+            self._running = None
+
+    @contextmanager
+    def _attribute_to_optimizer(self, method: str) -> Iterator[None]:
         """Attribute the computation and communication within the block to an optimizer."""
         meter, recorder = self._context.meter, self._context.recorder
         recorder.flush()
         outer = meter.purpose, meter.method
-        self._running, meter.purpose, meter.method = optimizer, "optimizer", type(optimizer).__name__.lower()
+        meter.purpose, meter.method = "optimizer", method
         try:
-            with meter.watch_update(optimizer):
-                yield
+            yield
         finally:
             recorder.flush()
-            self._running, (meter.purpose, meter.method) = None, outer
+            meter.purpose, meter.method = outer
 
     def _after_update(self, optimizer: Optimizer) -> None:
         self._exit_if_stopped()
         self._updates += 1
+        self._weights.defer_to_optimizer()
         if "lr" not in self._metrics and (lr := optimizer.param_groups[0].get("lr")) is not None:
             self.log({"lr": lr})
         if self._explicit:

@@ -120,6 +120,7 @@ def _watch_ddp_hooks(context: RankContext) -> None:
                 context.recorder.flush()
                 context.meter.compresses = False
 
+        context.on_comm_hook(state)
         register(reducer, state, run_hook)
 
     hooks._register_comm_hook = register_watched

@@ -111,7 +111,7 @@ def launch_script(
         except RunError as error:  # must not hide the script's own failure
             raise RunError("\n".join(filter(None, [outcome.error, str(error)]))) from error
         if losses and status == "done":
-            summary = extend_launch(folder, settings, results.record.log, summary, losses)
+            summary = extend_launch(folder, settings, results.record.log, recorder.steps, summary, losses)
     for note in summary["notes"]:
         log(note)
     kept = f"{len(recorder.steps)} steps are saved in {folder}"

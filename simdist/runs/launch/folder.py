@@ -14,7 +14,7 @@ from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder
-from simdist.results.steady_steps import SteadySteps
+from simdist.results.steady_steps import SteadySteps, count_warmup_steps
 from simdist.runs.folder import summarize_run
 from simdist.runs.launch.headline import count_isolated_groups, summarize_steps
 from simdist.runs.launch.record import LaunchRecord
@@ -112,7 +112,8 @@ class LaunchFolder:
         }
         if summary["status"] == "done" and (note := summary.get("steady_steps", {}).get("note")):
             summary["notes"] = [*summary["notes"], note]
-        was_cut = summary["status"] == "done" and len(rows) == settings.launch.max_steps
+        counts = len(rows), len(rows) - count_warmup_steps(rows)
+        was_cut = summary["status"] == "done" and settings.launch.max_steps in counts
         if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:
             note = f"{groups} groups of ranks never synchronized, so the step time is a lower bound; raise --max-steps"
             summary |= {"isolated_groups": groups, "notes": [*summary["notes"], note]}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from simdist.communication.event_log import EventLog
+from simdist.communication.event_log import WARMUP_COLUMN, EventLog
 from simdist.errors import InputError
 from simdist.files.loss_curves import LossCurve, read_loss_curve
 from simdist.machine.limits import IMPORTED_STEP_LIMIT
@@ -17,7 +17,7 @@ from simdist.results.io.recorder import write_json
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.retimed_tables import write_step_columns
 from simdist.results.io.schemas import Column
-from simdist.results.steady_steps import SteadySteps
+from simdist.results.steady_steps import SteadySteps, count_warmup_steps
 from simdist.runs.loss_columns import spread_losses, summarize_losses
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.launch_settings import LaunchSettings
@@ -49,7 +49,12 @@ def read_losses(settings: LaunchSettings) -> MeasuredLosses | None:
 
 
 def extend_launch(
-    folder: Path, settings: LaunchSettings, log: EventLog, summary: Mapping[str, Any], losses: MeasuredLosses
+    folder: Path,
+    settings: LaunchSettings,
+    log: EventLog,
+    rows: Sequence[Mapping[str, Any]],
+    summary: Mapping[str, Any],
+    losses: MeasuredLosses,
 ) -> dict[str, Any]:
     """Rewrite the folder of a finished launch as a run over all steps of a curve, and return its new summary.
 
@@ -69,6 +74,12 @@ def extend_launch(
             f"--losses: got {recorded} steps in which {groups} groups of ranks never synchronize; expected two "
             f"periods: raise --max-steps, or let the script end by itself. {folder} has the launch without losses"
         )
+    warmup = count_warmup_steps(rows)
+    if warmup == recorded < losses.steps:
+        raise InputError(
+            f"--losses: got only {recorded} steps in the warm-up of a DDP hook, which later steps do not repeat; "
+            f"expected steps after it: raise --max-steps or shorten the warm-up. {folder} has the launch without losses"
+        )
     if losses.steps < recorded:
         raise InputError(
             f"--losses: got {losses.steps} steps in {curve.name}; expected at least the {recorded} launched"
@@ -79,13 +90,21 @@ def extend_launch(
         for length in range(period, steady.last - after + 1, period)
         if all(own[after + length : steady.last] == own[after : steady.last - length] for own in steps)
     )
+    start = [index for index in range(after) for _ in range(int(rows[index].get(WARMUP_COLUMN) or 1))]
+    skipped = len(start) - after
+    if len(start) + period > losses.steps:  # the curve ends within the warm-up
+        *start, after = [*start, *range(after, after + period)][: losses.steps]
+        period = 1
+    later = losses.steps - skipped - recorded
     # The last step ends what is in flight, but it can only follow the step of the cycle that it followed in the script.
-    ending = [recorded - 1] if (losses.steps - recorded) % period == 0 and steady.last < recorded else []
-    repeats, left = divmod(losses.steps - after - len(ending), period)
-    repetition, shortened = Repetition(after, period, repeats), EventLog(settings.workers)
+    ending = [recorded - 1] if later >= 0 and later % period == 0 and steady.last < recorded else []
+    repeats, left = divmod(losses.steps - len(start) - len(ending), period)
+    repetition = Repetition(len(start), period, repeats)
+    cycle = range(after, after + period)
+    shortened = EventLog(settings.workers)
     shortened.waves, shortened.ended = log.waves, log.ended
     for rank, own in enumerate(steps):
-        for number, index in enumerate([*range(after + period), *range(after, after + left), *ending], 1):
+        for number, index in enumerate([*start, *cycle, *cycle[:left], *ending], 1):
             shortened.wave_indices[rank].extend(own[index])
             shortened.add_reports(rank, [(number, {})])
     times = RepeatedSteps(shortened, repetition).replay(settings, traced=False)
@@ -99,10 +118,23 @@ def extend_launch(
         **times.summarize(),
         "imported_losses": {"file": curve.name, "sha256": curve.sha256, "run": curve.run, "columns": curve.columns},
         "repetition": repetition._asdict(),
-        "notes": [*summary["notes"], *curve.notes],
+        "notes": [*summary["notes"], *curve.notes, *_describe_repetition(cycle, repetition, warmup + skipped)],
     }
     write_program(folder / "program.json", shortened, by_step=True)
     write_step_columns(folder / "steps.parquet", {**losses.columns, **times.columns})
     times.table.write(folder / "ledger.parquet", *times.times)
     write_json(folder / "summary.json", extended)
     return extended
+
+
+def _describe_repetition(cycle: range, repetition: Repetition, warmup: int) -> list[str]:
+    """Return the note on what was assumed, given the indices of the launch's steps that repeat."""
+    if not repetition.added_steps:
+        return []
+    steps = f"step {cycle.stop}" if len(cycle) == 1 else f"steps {cycle.start + 1} to {cycle.stop}"
+    start = f" after {warmup:,} steps of warm-up" if warmup else ""
+    note = (
+        f"--losses repeats {steps} of the launch {repetition.repeats:,} times{start}; whatever the script changes "
+        "later, such as its compression, batch size or sequence length, is not included"
+    )
+    return [note]
