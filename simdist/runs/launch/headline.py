@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.communication.ledger import Ledger
-from simdist.results.steady_steps import SteadySteps, find_steady_steps
+from simdist.results.steady_steps import SteadySteps, count_warmup_steps, find_steady_steps
 
 #: A transfer of at most this many bytes, or this many per rank, carries metrics or flags instead of a model.
 _MAX_METRIC_BYTES, _MAX_METRIC_BYTES_PER_RANK = 256, 16
@@ -25,7 +25,9 @@ def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[s
     # The column names all groups "workers". Those along one axis of a device mesh share their size and stride.
     _, entries, indices = ledger.index_rows()
     axes = [f"{x.group_size}/{x.workers[1] - x.workers[0]}" if len(x.workers) > 1 else x.axis for x in entries]
-    steady = find_steady_steps({**columns, "axis": [axes[index] for index in indices]}, len(rows))
+    steady = find_steady_steps(
+        {**columns, "axis": [axes[index] for index in indices]}, len(rows), count_warmup_steps(rows)
+    )
     # The times in flight, apart for each time that a step counts.
     spans: dict[tuple[str, str], dict[int, list[tuple[float, float]]]] = defaultdict(lambda: defaultdict(list))
     sent, calls = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
