@@ -54,12 +54,15 @@ def describe_imbalance(traces: Mapping[int, RankTrace], roles: Roles) -> list[st
 
 
 def _count_flops(trace: RankTrace) -> float:
-    total, by_structure = 0.0, {}
+    """Return the FLOPs between the first step and the last, in which a single rank may also validate."""
+    flops: list[float] = []
+    by_structure = {}
     for step in trace.steps:
         if step.waves is not None:
             by_structure[step.structure] = sum(x.flops for wave in step.waves for x in wave if isinstance(x, ComputeOp))
-        total += by_structure[step.structure]
-    return total
+        if step.trains or not flops:
+            flops.append(by_structure[step.structure])
+    return sum(flops[1:-1] or flops[-1:])
 
 
 def _split_calls(trace: RankTrace) -> list[list[Call]]:
