@@ -75,14 +75,14 @@ def compare_command(one: Path, other: Path, names: tuple[str, str]) -> dict[str,
     settings = diff_configs(first.scenario, second.scenario)
     if first.launched != second.launched:  # most keys exist on one side only, which says nothing about the other
         settings = {key: pair for key, pair in settings.items() if None not in pair or key.startswith(_SUBJECT_KEYS)}
-    numbers = {key: (first.summary.get(key), second.summary.get(key)) for key, _, _ in METRIC_ROWS}
+    summaries = _summarize(first), _summarize(second)
+    numbers = {key: (summaries[0].get(key), summaries[1].get(key)) for key, _, _ in METRIC_ROWS}
     if numbers["step_seconds"] == (None, None):  # only launched scripts have it
         del numbers["step_seconds"]
     else:
         numbers["step_seconds"] = mean_step_seconds(first, first.steps), mean_step_seconds(second, second.steps)
-    numbers["bottleneck_bytes_per_step"] = first.bottleneck_bytes_per_step, second.bottleneck_bytes_per_step
-    purposes = dict.fromkeys([*first.bytes_by_purpose, *second.bytes_by_purpose])
-    sent = {key: (first.bytes_by_purpose.get(key, 0.0), second.bytes_by_purpose.get(key, 0.0)) for key in purposes}
+    sizes = [run.bytes_by("purpose", "axis", steady=_has_setup(run)) for run in (first, second)]
+    sent = {key: (sizes[0].get(key, 0.0), sizes[1].get(key, 0.0)) for key in sizes[0] | sizes[1]}
     hashes = {title: (_hash(first, key), _hash(second, key)) for title, key in HASHES}
     machines = {
         key: pair for part in ENVIRONMENT_SECTIONS for key, pair in _environment_diff(part, first, second).items()
@@ -145,6 +145,20 @@ def _read(folder: Path) -> Run:
         )
         raise InputError(f"got {str(folder)!r}, which is not a run folder; expected {instead}")
     return read_run(folder)
+
+
+def _has_setup(run: Run) -> bool:
+    """Return whether a run's step time leaves out some of its steps, such as a script's first."""
+    return run.launched and not run.imported
+
+
+def _summarize(run: Run) -> dict[str, Any]:
+    """Return a run's summary, with all means taken over the steps that give its step time."""
+    if not _has_setup(run):
+        return {**run.summary, "bottleneck_bytes_per_step": run.bottleneck_bytes_per_step}
+    steady = run.steady_steps
+    slow = None if (totals := run.cumulative_bottleneck_bytes) is None else steady.average(totals)
+    return {**run.summary, **steady.summarize(run.steps), "bottleneck_bytes_per_step": slow}
 
 
 def _is_external(*runs: Run) -> bool:

@@ -55,7 +55,9 @@ def retime_command(
     rows = _rows_by_network(retimed[0], varied) if len(retimed) == 1 else _rows_by_run(retimed, varied)
     console.print(*build_sweep_tables(rows, console.width))
     if len(retimed) == 1:
-        print("Columns after 'simulated' are per step; bytes are summed over all workers.")
+        steady = retimed[0].rows[0][1].get("steady_steps")
+        span = f", for steps {steady['first']} to {steady['last']}" if steady else ""
+        print(f"Columns after 'simulated' are per step{span}; bytes are summed over all workers.")
     for line in dict.fromkeys(line for result in retimed for line in result.notes):
         print(line)
     folder = out or path / "retimed"
@@ -66,7 +68,10 @@ def retime_command(
                 "run": shown(result.run),
                 "networks": [
                     {"changes": changes, "summary": row, "link_bytes_per_step": sizes}
-                    for (changes, row), sizes in zip(result.rows, result.link_bytes, strict=True)
+                    | ({"steady_means": means} if means else {})
+                    for (changes, row), sizes, means in zip(
+                        result.rows, result.link_bytes, result.steady_means, strict=True
+                    )
                 ],
             }
             for result in retimed
@@ -83,14 +88,19 @@ def _rows_by_network(retimed: RetimingResults, varied: Mapping[str, Any]) -> Seq
         for key in varied
         if any(key in sizes for sizes in retimed.link_bytes)
     }
-    for (changes, summary), sizes in zip(retimed.rows, retimed.link_bytes, strict=True):
+    for (changes, whole), sizes, means in zip(retimed.rows, retimed.link_bytes, retimed.steady_means, strict=True):
+        summary: dict[str, Any] = {**whole, **means}
+        if means:
+            sent = summary["sent_bytes_per_worker_per_step"] * summary["workers"]
+        else:
+            sent = summary["sent_bytes_total"] / max(1, summary["steps"])
         seconds = summary["simulated_seconds"]
         numbers = {
             "simulated": format_time(seconds),
             **({} if summary.get("step_seconds") is None else {"step": format_time(summary["step_seconds"])}),
             **{title: _format_bytes(sizes.get(key)) for key, title in links.items()},
             "slow-link bytes": _format_bytes(summary["bottleneck_bytes_per_step"]),
-            "total bytes": _format_bytes(summary["sent_bytes_total"] / max(1, summary["steps"])),
+            "total bytes": _format_bytes(sent),
             **{
                 title: "-" if (duration := summary[f"{column}_per_step"]) is None else _format_seconds(duration)
                 for title, column in zip(("compute", "exposed", "hidden"), STEP_TIME_COLUMNS, strict=True)

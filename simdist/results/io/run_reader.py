@@ -243,18 +243,22 @@ class Run:
         """Mean bytes per worker per step, by purpose (such as gradient reduction) and mesh axis."""
         return self.bytes_by("purpose", "axis")
 
-    def bytes_by(self, *columns: str, per_worker: bool = True) -> dict[tuple[str, ...], float]:
+    def bytes_by(self, *columns: str, per_worker: bool = True, steady: bool = False) -> dict[tuple[str, ...], float]:
         """Return the mean bytes per worker per step, grouped by the given ``ledger.parquet`` columns, largest first.
 
         Totals are divided by the worker count if ``per_worker`` is set, even for a message from a single worker.
+        With ``steady``, the mean covers only :attr:`steady_steps`.
         """
         varies = per_worker and self.summary.get("mesh_changes")  # then each row has its own worker count
         table = self.ledger([*columns, column := "sent_bytes_per_worker" if varies else "sent_bytes_total"])
         sent = read_numeric_column(self.path / "ledger.parquet", table, column, whole=True)
+        if steady:
+            numbers = read_numeric_column(self.path / "ledger.parquet", self.ledger(["step"]), "step", whole=True)
+            sent = sent * [self.steady_steps.weigh(int(step)) for step in numbers]
         share = pyarrow.array(sent / self.summary.get("workers", 1) if per_worker and not varies else sent)
         keys = pyarrow.table({**{name: table[name] for name in columns}, "sent": share})
         sums = keys.group_by([*columns]).aggregate([("sent", "sum")]).to_pylist()
-        steps = max(1, len(self.steps["step"]))
+        steps = self.steady_steps.length if steady else max(1, len(self.steps["step"]))
         sizes: dict[tuple[str, ...], float] = {}
         for row in sums:
             row |= {"axis": merge_groups(str(row["axis"] or ""))} if self.launched and "axis" in row else {}

@@ -17,14 +17,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.communication.descriptors import StepOps
-from simdist.communication.event_log import EventLog
+from simdist.communication.event_log import WARMUP_COLUMN, EventLog
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.errors import InputError
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
-from simdist.results.io.schemas import Summary, read_json
+from simdist.results.io.schemas import Summary, read_json, read_steps
 from simdist.results.io.step_columns import TIME_COLUMNS
+from simdist.results.steady_steps import SteadySteps
 from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.launch.shapes import assess_memory
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
@@ -226,6 +227,7 @@ class RecordedEventRun(RecordedRun):
         super().__init__(folder)
         self._recording = EventSteps(transcript)
         self._launched = was_launched(folder)
+        self._warmup = read_steps(folder / "steps.parquet").get(WARMUP_COLUMN, ()) if self._launched else ()
         self._cache = RoutingCache()
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
@@ -239,7 +241,7 @@ class RecordedEventRun(RecordedRun):
         columns["sent_bytes_total"] = list(accumulate(sent))
         columns["sent_bytes_per_worker"] = [size / conditions.workers for size in sent]
         rows = [dict(zip(TIME_COLUMNS, row, strict=True)) for row in zip(*replayed.columns.values(), strict=True)]
-        return ReplayResult(
+        result = ReplayResult(
             columns,
             LedgerTable(ledger),
             times,
@@ -247,8 +249,15 @@ class RecordedEventRun(RecordedRun):
             trace,
             conditions,
             [MeshTraffic(conditions, replayed.network, ledger.count_transfers())],
-            summarize_steps(rows, ledger) if self._launched else {},
         )
+        if not self._launched:
+            return result
+        for row, count in zip(rows, np.nan_to_num(self._warmup), strict=False):
+            row[WARMUP_COLUMN] = count
+        headline = summarize_steps(rows, ledger)
+        steady = SteadySteps(**headline["steady_steps"])
+        traffic = MeshTraffic(conditions, replayed.network, ledger.count_transfers(steady.weigh))
+        return replace(result, headline=headline, steady=(steady, traffic))
 
     def simulate_seconds(self, conditions: Conditions) -> float:
         return self._replay(conditions, None).seconds

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import mean_times
 from simdist.results.io.retimed_tables import LedgerTable
+from simdist.results.steady_steps import SteadySteps
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes
 from simdist.scenario.timing_config import HasTimingConfig
 
@@ -28,6 +29,7 @@ class ReplayResult:
         trace: a trace of the first steps, if requested.
         traffic: the network and the transfers of each mesh that the run used.
         headline: the entries of ``summary.json`` that only a launched script or an imported run has.
+        steady: for a launched script, the steps that give its step time, and their transfers.
     """
 
     columns: dict[str, Any]
@@ -38,10 +40,24 @@ class ReplayResult:
     conditions: HasTimingConfig
     traffic: Sequence[MeshTraffic]
     headline: dict[str, Any] = field(default_factory=dict)
+    steady: tuple[SteadySteps, MeshTraffic] | None = None
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""
         return count_link_bytes(self.traffic, len(self.columns["simulated_seconds"]), key)
+
+    def count_steady_link_bytes(self, key: str = "bandwidth") -> float | None:
+        """Return :meth:`count_link_bytes` for the steps that give the step time."""
+        if self.steady is None:
+            return self.count_link_bytes(key)
+        steps, traffic = self.steady
+        return count_link_bytes([traffic], steps.length, key)
+
+    def summarize_steady_steps(self) -> dict[str, float | None]:
+        """Return the means of :meth:`summarize` that differ for the steps that give the step time."""
+        if self.steady is None:
+            return {}
+        return {**self.steady[0].summarize(self.columns), "bottleneck_bytes_per_step": self.count_steady_link_bytes()}
 
     def summarize(self) -> dict[str, Any]:
         """Return the entries of ``summary.json`` that depend on the timing settings."""

@@ -105,6 +105,7 @@ class RetimingResults:
         notes: remarks on the settings that determine the simulated times.
         link_bytes: for each network, and each overridden link rate other than ``network.bandwidth``, the bytes per step
             on the links that have that rate.
+        steady_means: for each network, a launched script's means over its steady steps, by the keys of the summary.
     """
 
     run: Path
@@ -112,6 +113,7 @@ class RetimingResults:
     folders: Sequence[Path]
     notes: Sequence[str] = ()
     link_bytes: Sequence[Mapping[str, float | None]] = ()
+    steady_means: Sequence[Mapping[str, float | None]] = ()
 
 
 def retime_run(
@@ -143,6 +145,7 @@ def retime_run(
         if "network.latency" in over:
             check_latency_used([point.scenario for point in points], saved.network.latency)
         traced = len(points) <= MAX_TRACED_NETWORKS
+        steady_means = []
         rows, link_bytes, formatter = [], [], _SettingsFormatter()
         for point in points:
             priced = recorded.replay(point.scenario, traced)
@@ -151,7 +154,8 @@ def retime_run(
             rows.append((point.changes, summary))
             rates = get_other_rate_settings(point.scenario.network)
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
-            link_bytes.append({f"network.{key}": priced.count_link_bytes(key) for key in changed})
+            link_bytes.append({f"network.{key}": priced.count_steady_link_bytes(key) for key in changed})
+            steady_means.append(priced.summarize_steady_steps())
         notes = []
         if varies_bandwidth and explained:
             durations = [
@@ -177,7 +181,7 @@ def retime_run(
             f"{MAX_TRACED_NETWORKS}"
         )
     return RetimingResults(
-        run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes
+        run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes, steady_means
     )
 
 
