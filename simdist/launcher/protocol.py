@@ -44,6 +44,7 @@ class ScriptSpec:
     spawn: bool = False
     max_steps: int | None = None
     shapes_only: bool = False
+    fast_forward: bool = True
     ranks: tuple[int, ...] | Literal["all"] = ()
     scratch: str = ""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import multiprocessing
 import os
 import threading
@@ -28,7 +27,9 @@ class HubConnection:
 
     def connect(self, connection: Connection, arena: Arena) -> None:
         """Make the calling process and thread the rank at the other end of ``connection``."""
-        self._connection, self._arena, self._numbers = connection, arena, itertools.count()
+        self._connection, self._arena = connection, arena
+        #: The number of collectives and messages so far.
+        self.posted = 0
         self._pid, self._thread = os.getpid(), threading.get_ident()
         # Other threads and forked processes report their failures on the same connection.
         self._sending = multiprocessing.get_context("fork").RLock()
@@ -74,7 +75,8 @@ class HubConnection:
         """Copy ``inputs`` to the arena and send ``call``; return it with its number and offset."""
         dtype = getattr(torch, call.dtype)
         offset = self._arena.allocate(max(sum(call.inputs), sum(call.outputs)) * dtype.itemsize)
-        call = call._replace(number=next(self._numbers), offset=offset)
+        call = call._replace(number=self.posted, offset=offset)
+        self.posted += 1
         for x in inputs if call.placeholder is None else ():
             self._arena.view(offset, x.numel(), dtype).view(x.shape).copy_(x.data)
             offset += x.numel() * dtype.itemsize

@@ -56,7 +56,7 @@ class Recorder:
     def __init__(self, take_compute: Callable[[], Sequence[ComputeOp]]) -> None:
         self.main = self.current = Lane("main")
         self.provisional: list[Callable[[], object]] = []
-        self._take_compute = take_compute
+        self.take_compute = take_compute
         self.list_futures: Callable[[], Iterable[Lane | None]] = tuple
         self.steps = 0
         self._entries: list[Entry] = []
@@ -68,7 +68,7 @@ class Recorder:
 
     def flush(self) -> None:
         """Put the computation so far on the current stream."""
-        for op in self._take_compute():
+        for op in self.take_compute():
             self.add((op,), self.current)
 
     def add(self, ops: WaveOps, stream: Lane | None, after: Iterable[Entry] = (), **fields: Any) -> Entry:
