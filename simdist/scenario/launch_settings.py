@@ -30,7 +30,7 @@ class ScriptSettings(Settings):
         module: whether ``script`` names a module, as with ``python -m``.
         directory: the script's working directory.
         workers_per_node: the value of ``LOCAL_WORLD_SIZE``; null puts all ranks on one node. It affects only the
-            environment variables, and the ``network`` decides which ranks share a link.
+            environment variables, and the ``network`` decides which ranks share a link. ``--nnodes`` sets both.
         wire: the codec for each operation that is to be encoded: all_reduce, all_gather, reduce_scatter, all_to_all,
             broadcast or send. It applies to floating-point tensors, and not to reductions other than sums and means.
         wire_min_elements: tensors with fewer elements per rank, such as losses and norms, are never encoded.
@@ -44,11 +44,14 @@ class ScriptSettings(Settings):
             until it does so or calls ``init_process_group`` itself. Null looks for such calls in the script's file.
         max_steps: the number of steps after which the script is ended, as by ``sys.exit()``. Null lets it finish.
         shapes_only: whether the script runs on tensors without data, and on as few ranks as stand for all.
+        fast_forward: with ``shapes_only``, whether equal forward and backward passes are replayed instead of run.
         ranks: with ``shapes_only``, further ranks to run, or ``all``.
         tokens_per_step: the script's global batch, for a curve in ``losses`` that counts tokens.
     """
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"max_steps", "shapes_only", "ranks", "tokens_per_step"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
+        {"max_steps", "shapes_only", "fast_forward", "ranks", "tokens_per_step"}
+    )
 
     script: str
     args: tuple[str, ...] = ()
@@ -63,6 +66,7 @@ class ScriptSettings(Settings):
     spawn: bool | None = None
     max_steps: PositiveInt | None = None
     shapes_only: bool = False
+    fast_forward: bool = True
     ranks: tuple[NonNegativeInt, ...] | Literal["all"] = ()
     tokens_per_step: PositiveInt | None = None
 

@@ -24,6 +24,7 @@ from torch.utils.hooks import RemovableHandle
 
 from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import WARMUP_COLUMN
+from simdist.launcher.fast_forward.replayer import PassReplayer
 from simdist.launcher.protocol import StepLimitReached, StepRecord
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.hook_warmup import HookWarmup
@@ -58,6 +59,7 @@ class StepTracker:
         self._forward_hook: RemovableHandle | None = None
         self._warmup = HookWarmup(context.spec)
         self._weights = WeightWatcher(context)
+        self._replayer = PassReplayer(context)
         self.claim()
 
     def claim(self) -> None:
@@ -80,6 +82,7 @@ class StepTracker:
                 return run_backward(*args, **kwargs)
             self._find_own_update()
             self._backwards += 1
+            self._replayer.before_backward(*args[:5])
             result = run_backward(*args, **kwargs)
             if self._is_owner and self._weights.remember():
                 self._watch_forward()
@@ -87,7 +90,7 @@ class StepTracker:
 
         def wrap_step(step: Callable[..., Any]) -> Callable[..., Any]:
             self._weights.expects_optimizer = True
-            return self._wrap_update(add_hooks(step))
+            return self._wrap_update(add_hooks(self._replayer.wrap_update(step)))
 
         # Unlike torch's global hooks, a wrapper also learns that an update has raised.
         optimizer.profile_hook_step = staticmethod(wrap_step)
@@ -116,6 +119,8 @@ class StepTracker:
         context = self._context
         self._take_own_update()  # the script's last
         waves = context.recorder.end_step()
+        if self.has_updated:
+            waves = self._replayer.end_step(waves, self.steps + 1)
         with context.meter.pause():
             for fetch, call in list(context.unfetched.items()):
                 if call.op == "send":  # frees its buffer, even if the script never waits
@@ -136,7 +141,7 @@ class StepTracker:
 
     def list_notes(self) -> list[str]:
         """Return the reasons for which the recorded steps may not be the script's."""
-        notes = [*self._warmup.list_notes(self.steps), *self._weights.list_notes()]
+        notes = [*self._warmup.list_notes(self.steps), *self._weights.list_notes(), *self._replayer.list_notes()]
         counts = self._backwards_per_step - {0}
         if self._stopped:
             notes.append(

@@ -1,0 +1,42 @@
+"""Replayed passes give the same recording as passes that run."""
+
+import re
+
+import pytest
+
+import simdist
+from tests.launcher.scripts import long_loops
+from tests.launcher.test_shapes_only import list_operations
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.exhaustive(keep=["ddp"])
+@pytest.mark.parametrize(
+    "styles", ["ddp penalty", "plain checkpoint reentrant", "fsdp", "counter shrinking", "transformers"]
+)
+def test_replays_save_passes_and_change_neither_operations_nor_memory(tmp_path, capfd, styles):
+    full, fast = (
+        simdist.launch(
+            long_loops.__file__,
+            styles.split(),
+            workers=2,
+            out=tmp_path / str(flag),
+            shapes_only=True,
+            settings={"launch.fast_forward": flag},
+        )
+        for flag in (False, True)
+    )
+    all_calls, calls = map(int, re.findall(r"calls (\d+)", capfd.readouterr().out))
+    assert not any("wrong" in note for note in fast.summary["notes"])
+    assert calls < 0.7 * all_calls
+    assert list_operations(fast) == list_operations(full)
+    assert fast.summary["peak_memory"] == full.summary["peak_memory"]
+
+
+@pytest.mark.exhaustive
+def test_a_change_that_no_signature_shows_is_reported(tmp_path):
+    run = simdist.launch(
+        long_loops.__file__, ["hidden"], workers=1, out=tmp_path / "run", shapes_only=True, max_steps=30
+    )
+    assert any("before step 30 may be wrong" in note and "fast_forward" in note for note in run.summary["notes"])
