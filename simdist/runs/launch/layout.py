@@ -12,6 +12,7 @@ from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.estimate.site_specs import SiteSpec
 from simdist.scenario.launch_settings import LaunchSettings, configure_launch
 from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import FAST_CLUSTER
 
 #: The number of GPUs in a node unless an option gives it.
 SERVER_SIZE = Sites().server_size
@@ -57,10 +58,19 @@ class LaunchLayout:
         workers, per_node = layout._count_ranks()
         script = {**section, "workers_per_node": None if per_node == workers else per_node}
         settings = configure_launch(script, workers, {**cluster, **changes})
-        has_rate = any(key.startswith("network.server_bandwidth") for key in (*cluster, *given))
-        if cluster and not has_rate and (rate := settings.compute.sheet.links):
-            return override(settings, {"network.server_bandwidth": 8 * rate})
-        return settings
+        defaults = self._list_defaults(settings) if cluster and "network" not in given else {}
+        return override(settings, {key: value for key, value in defaults.items() if key not in cluster | given})
+
+    def _list_defaults(self, settings: LaunchSettings) -> dict[str, Any]:
+        """Return the links of the device's servers and, for sites, the other network settings that a plan has."""
+        rate = settings.compute.sheet.links
+        defaults = {"network.server_bandwidth": 8 * rate} if rate else {}
+        if not self.has_sites:
+            return defaults
+        from simdist.runs.estimate.model_scenarios import SERVER_DEFAULTS  # Imported lazily: it loads torch.
+
+        cluster = {f"network.{key}": value for key, value in FAST_CLUSTER.items()}
+        return {**cluster, **defaults, **SERVER_DEFAULTS.get(str(settings.compute.device), {})}
 
     def _count_ranks(self) -> tuple[int, int]:
         """Return the number of ranks in all, and in a node."""
