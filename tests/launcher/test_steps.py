@@ -1,14 +1,18 @@
 """A launched script's steps are the iterations of its loop, however it calls its optimizer."""
 
+from pathlib import Path
+
 import pytest
 
 import simdist
+from simdist.errors import ProgramError
 from tests.launcher.scripts import loops
 from tests.launcher.test_scripts import DEVICE, sum_bytes
 
 pytestmark = pytest.mark.slow
 
 GRADIENT = 4 * loops.WIDTH**2
+OWN_UPDATES = Path(loops.__file__).with_name("own_updates.py")
 
 
 @pytest.fixture(scope="module")
@@ -60,3 +64,16 @@ def test_a_future_delays_only_the_step_that_waits_for_it(run):
     seconds = run.steps.simulated_seconds.diff()[step - 3 : step].tolist()
     assert seconds == pytest.approx([0, 0, transfer], abs=0.05 * transfer)
     assert sum("send at loops.py" in note for note in run.summary["notes"]) == 1
+
+
+@pytest.mark.exhaustive(keep=["in_place"])
+@pytest.mark.parametrize(("style", "shapes_only"), [("in_place", True), ("data", False), ("no_module", False)])
+def test_max_steps_counts_updates_without_an_optimizer(tmp_path, style, shapes_only):
+    run = simdist.launch(OWN_UPDATES, [style], workers=2, out=tmp_path / "run", max_steps=3, shapes_only=shapes_only)
+    assert run.steps.sent_bytes_per_worker.tolist() == [4 * 16**2] * 3
+
+
+@pytest.mark.exhaustive
+def test_max_steps_fails_if_updates_leave_no_trace(tmp_path):
+    with pytest.raises(ProgramError, match=r"257 backward passes.*end_step"):
+        simdist.launch(OWN_UPDATES, ["hidden"], workers=1, out=tmp_path / "run", max_steps=3)

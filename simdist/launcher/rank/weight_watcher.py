@@ -112,10 +112,11 @@ def _read_versions(x: Tensor) -> _Versions:
 
 
 def _find_weights() -> list[Tensor]:
-    """Return the trained parameters of this process or, if it has none, its other leaves.
+    """Return the trainable parameters of this process or, if none has a gradient, all its leaves.
 
     The autograd graph would not lead to FSDP's shards, and a script need not have modules.
     """
     leaves = [x for x in gc.get_objects() if issubclass(type(x), Tensor) and x.requires_grad and x.is_leaf]
     leaves = [x for x in leaves if not x.is_inference()]
-    return [x for x in leaves if isinstance(x, torch.nn.Parameter)] or leaves
+    params: list[Tensor] = [x for x in leaves if isinstance(x, torch.nn.Parameter)]
+    return params if any(x.grad is not None for x in params) else leaves

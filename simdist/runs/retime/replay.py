@@ -23,7 +23,7 @@ from simdist.errors import InputError
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.retimed_tables import LedgerTable, StepsTable
-from simdist.results.io.schemas import Summary, read_json, read_steps
+from simdist.results.io.schemas import Summary, read_json, read_numeric_column, read_table
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.launch.headline import summarize_steps
@@ -227,7 +227,7 @@ class RecordedEventRun(RecordedRun):
         super().__init__(folder)
         self._recording = EventSteps(transcript)
         self._launched = was_launched(folder)
-        self._warmup = read_steps(folder / "steps.parquet").get(WARMUP_COLUMN, ()) if self._launched else ()
+        self._warmup = _read_warmup(folder / "steps.parquet") if self._launched else []
         self._cache = RoutingCache()
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
@@ -252,7 +252,7 @@ class RecordedEventRun(RecordedRun):
         )
         if not self._launched:
             return result
-        for row, count in zip(rows, np.nan_to_num(self._warmup), strict=False):
+        for row, count in zip(rows, self._warmup, strict=False):
             row[WARMUP_COLUMN] = count
         headline = summarize_steps(rows, ledger)
         steady = SteadySteps(**headline["steady_steps"])
@@ -271,6 +271,14 @@ class RecordedEventRun(RecordedRun):
         )
         self.check_step_count(len(replayed.columns["simulated_seconds"]))
         return replayed
+
+
+def _read_warmup(path: Path) -> list[float]:
+    """Return the number of warm-up steps that each step of a launch stands for; nothing if it had no warm-up."""
+    table = read_table(path)
+    if WARMUP_COLUMN not in table.column_names:
+        return []
+    return list(np.nan_to_num(read_numeric_column(path, table, WARMUP_COLUMN)))
 
 
 class RecordedImportedRun(RecordedRun):

@@ -1,0 +1,22 @@
+"""Training without a torch.optim.Optimizer, with two micro-batches per update. The argument says how it updates."""
+
+import sys
+
+import torch
+import torch.distributed as dist
+
+style = sys.argv[1]
+dist.init_process_group("gloo")
+layer = torch.nn.Linear(16, 16, bias=False)
+weight = torch.ones(16, 16, requires_grad=True) if style == "no_module" else layer.weight
+for _ in range(200):
+    for _ in range(2):
+        x = torch.ones(4, 16)
+        (x @ weight if style == "no_module" else layer(x)).mean().backward()
+    dist.all_reduce(weight.grad)
+    with torch.no_grad():
+        (weight.data if style in ("data", "hidden") else weight).sub_(weight.grad)
+    if style == "hidden":
+        weight.grad.data.zero_()
+    else:
+        weight.grad = None
