@@ -48,6 +48,7 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
     if not runs:
         return comparison
     from simdist.runs.estimate.one_site_run import is_exact, plan_one_site  # loads torch
+    from simdist.runs.launch.one_site import simulate_one_site
     from simdist.scenario import Scenario
 
     alone, obstacles = {}, {}
@@ -55,6 +56,10 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
         if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
             continue
         try:
+            if run.launched:
+                if times := simulate_one_site(run, _apply_conditions(read_timing_config(run.path), comparison)):
+                    alone[label] = times
+                continue
             if run.summary.get("unequal_batches"):
                 raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
@@ -71,7 +76,7 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
 def _can_leave_sites(run: Run) -> bool:
     """Return whether a run has several replicas, and data that any of them could read."""
     settings = flatten_config(run.scenario)
-    is_planned = run.finished and not (run.launched or run.scenario_edited) and (run.path / "program.json").is_file()
+    is_planned = run.finished and not run.scenario_edited and (run.path / "program.json").is_file()
     return is_planned and settings.get("mesh.replicas", 1) != 1 and not settings.get("workload.partition.name")
 
 
