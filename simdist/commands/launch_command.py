@@ -69,7 +69,8 @@ def run_launch(
                 "timed on these GPUs, add --measured 1.2s."
             )
         retime = format_command("retime", shown(folder), "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
-        print(f"`{retime}` tries other networks")
+        if _count_sites(settings) != 1:  # one site has no link with that rate
+            print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")
     others = {"retimed": [{"changes": changes, **result} for changes, result in retimed]} if retimed else {}
     return {"folder": shown(folder), **summary, **others}
@@ -89,11 +90,17 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
     return "\n".join(lines)
 
 
+def _count_sites(settings: LaunchSettings) -> int:
+    """Return the number of sites, or 0 if the topology has none."""
+    network = settings.network
+    return len(network.clusters(network.hosts_needed(settings.workers))) if isinstance(network, Sites) else 0
+
+
 def _describe_links(settings: LaunchSettings) -> str:
     network = settings.network
     if not isinstance(network, Sites):
         return f"at {format_rate(network.bandwidth)}"
-    sites = len(network.clusters(network.hosts_needed(settings.workers)))
+    sites = _count_sites(settings)
     if sites == 1:
         return "at one site"
     rates = [rate for site in range(sites) for rate in network.get_link(site)[:2]]

@@ -184,6 +184,8 @@ class PassReplayer:
         context = self._context
         if self._is_observing or not (self._is_enabled and module._modules and isinstance(module, Hashable)):
             return False
+        if isinstance(module, torch.jit.ScriptModule):
+            return False
         trains = torch.is_grad_enabled() and context.meter.purpose == "forward" and context.hub.is_main_thread
         # Activation checkpointing around a replay would find nothing to recompute.
         is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(True) is not None

@@ -23,6 +23,8 @@ from simdist.launcher.shapes.placeholders import get_value
 _SCALARS = (type(None), bool, int, float, str, bytes, Enum, range, np.generic, torch.dtype, torch.device)
 #: torch's own attributes of a module, including the state of FSDP2, which only its hooks use.
 _MODULE_INTERNALS = {*vars(nn.Module()), STATE_KEY, REGISTRY_KEY} - {"training", "_parameters", "_buffers"}
+#: Modules with state in C++ that their ``forward`` changes.
+_STATEFUL_MODULES = (nn.parallel.DistributedDataParallel, FullyShardedDataParallel, torch.jit.ScriptModule)
 #: A tensor with at most this many elements may be a counter or a size, so its values are part of the signature.
 _MAX_SETTING_ELEMENTS = 4
 #: Beyond this many items, describing a call is no faster than running it.
@@ -51,7 +53,12 @@ class Signature:
 
     def add(self, root: object) -> None:
         """Describe a value and all that it contains; raise NotRepeatableError if that is not possible."""
-        pending: list[Any] = [root]
+        try:
+            self._add_all([root])
+        except Exception as error:  # such as from a dead proxy or a nested tensor
+            raise NotRepeatableError from error
+
+    def _add_all(self, pending: list[Any]) -> None:
         while pending:
             value = pending.pop()
             if isinstance(value, _SCALARS):
@@ -70,6 +77,8 @@ class Signature:
         if isinstance(value, Tensor):
             self.tensors.append(value)
             self.items.append(_describe_tensor(value))
+        elif isinstance(value, np.ndarray):
+            contents = [value.shape, value.tolist() if value.size <= _MAX_SETTING_ELEMENTS else None]
         elif isinstance(value, dict):
             contents = [*value.keys(), *value.values()]
         elif isinstance(value, list | tuple | set | frozenset | deque):
@@ -86,7 +95,7 @@ class Signature:
 
 
 def _describe_tensor(x: Tensor) -> Hashable:
-    if type(x) not in (Tensor, nn.Parameter) or not torch._C._has_storage(x) or x.is_meta:  # a DTensor may communicate
+    if type(x) not in (Tensor, nn.Parameter) or x.is_inference() or x.is_meta:  # a DTensor may communicate
         raise NotRepeatableError
     is_setting = x.numel() <= _MAX_SETTING_ELEMENTS and get_value(x) is None
     return x.shape, x.stride(), x.dtype, x.requires_grad, repr(x.tolist()) if is_setting else None
@@ -101,9 +110,7 @@ def describe_call(module: nn.Module, args: Any, kwargs: Any) -> Signature:
     parts = list(module.modules())
     for part in parts:
         hooks = part._forward_hooks or part._forward_pre_hooks or part._backward_hooks or part._backward_pre_hooks
-        if (hooks and part is not module) or isinstance(
-            part, nn.parallel.DistributedDataParallel | FullyShardedDataParallel
-        ):
+        if (hooks and part is not module) or isinstance(part, _STATEFUL_MODULES):
             raise NotRepeatableError
     signature = Signature()
     signature.add([args, kwargs, torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")])
