@@ -8,6 +8,14 @@ from typing import Annotated, Any
 
 import typer
 
+from simdist.commands.declarations.torchrun_options import (
+    PER_DEVICE,
+    Program,
+    TorchrunCommand,
+    find_python_program,
+    parse_nodes,
+    parse_ranks_per_node,
+)
 from simdist.commands.options import (
     ENGINE,
     JSON,
@@ -24,14 +32,6 @@ from simdist.commands.options import (
     prepend_network,
 )
 from simdist.commands.output import handle_output
-from simdist.commands.torchrun_options import (
-    PER_DEVICE,
-    Program,
-    TorchrunCommand,
-    find_python_program,
-    parse_nodes,
-    parse_ranks_per_node,
-)
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 

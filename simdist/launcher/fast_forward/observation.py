@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.launcher.fast_forward.signature import NotRepeatableError, Signature, describe_call
 from simdist.launcher.fast_forward.tape import ComputeBuffer, ResultTemplate, Segment, Tape, merge_ops
+from simdist.launcher.rank.call_signature import NotRepeatableError, Signature, describe_call
 
 
 class Observation:
@@ -42,14 +42,14 @@ class Observation:
         buffer = self._buffer
         context = buffer.context
         before = context.hub.posted, [(id(x), x._version) for x in inputs]
-        first = torch.autograd._get_sequence_nr()
+        first = torch._C._autograd._get_sequence_nr()
         buffer.read()
         parts = buffer.flushes = []
         try:
             result = forward(*args, **kwargs)
         finally:
             buffer.flushes = None
-            self.nodes = range(first, torch.autograd._get_sequence_nr())
+            self.nodes = range(first, torch._C._autograd._get_sequence_nr())
         parts.append(buffer.read())
         with suppress(NotRepeatableError), context.meter.pause():
             again = describe_call(self.module, args, kwargs)

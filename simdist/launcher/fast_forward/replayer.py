@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 
 from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.launcher.fast_forward.observation import Observation, watch_backward
-from simdist.launcher.fast_forward.signature import NotRepeatableError, describe_call
 from simdist.launcher.fast_forward.tape import ComputeBuffer, Tape
+from simdist.launcher.rank.call_signature import NotRepeatableError, describe_call
 from simdist.launcher.rank.context import RankContext
 
 #: Calls are recorded once this many steps in a row have had equal backward passes.

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.launcher.fast_forward.signature import NotRepeatableError, Signature
 from simdist.launcher.placement import Place, get_mark, set_mark
+from simdist.launcher.rank.call_signature import NotRepeatableError, Signature
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.shapes.placeholders import allocate_like, get_value, set_value, to_meta
 from simdist.pass_operators import add_operators
