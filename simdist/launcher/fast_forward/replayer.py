@@ -154,7 +154,7 @@ class PassReplayer:
     def _intercept_calls(self) -> None:
         """Put :meth:`_run_forward` between a module's hooks, with which FSDP communicates, and its ``forward``."""
         modules: Any = nn.Module
-        call = modules._call_impl
+        call = modules.__call__
 
         def call_intercepted(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             if not self._is_candidate(module):
@@ -178,7 +178,7 @@ class PassReplayer:
             finally:
                 restore()
 
-        modules._call_impl = call_intercepted
+        modules.__call__ = call_intercepted
 
     def _is_candidate(self, module: nn.Module) -> bool:
         context = self._context
