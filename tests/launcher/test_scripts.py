@@ -33,7 +33,7 @@ def sum_bytes(ledger, **columns):
 def collectives(tmp_path_factory):
     folder = tmp_path_factory.mktemp("collectives")
     options = ["--nnodes=2", "--nproc-per-node=2", "--wire=all_gather=int8", "--wire=all_reduce=bf16"]
-    options += ["--wire=send=int4"]
+    options += ["--wire=send=int4", "--set=network.topology=star"]
     options += [f"--set={key}={json.dumps(value)}" for key, value in {**NETWORK, **DEVICE}.items()]
     options += [r"--loss-pattern=loss=(?P<loss>\d), val=(?P<val_loss>\S+)", f"--out={folder / 'run'}"]
     with pytest.raises(SystemExit) as ended:
