@@ -132,7 +132,9 @@ class StepTracker:
             metrics = {name: _mean(values) for name, values in self._metrics.items()}
             if self.has_updated and (stands_for := self._warmup.end_step()):
                 metrics[WARMUP_COLUMN] = float(stands_for)
-            context.hub.send(StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated))
+            record = StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated)
+            caveats = context.meter.take_caveats()
+            context.hub.send(record._replace(caveats=caveats) if is_new else record)
         if self.has_updated and self.steps:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
         self._metrics.clear()
