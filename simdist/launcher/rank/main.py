@@ -24,6 +24,7 @@ from simdist.launcher import metrics
 from simdist.launcher.arena import Arena
 from simdist.launcher.kernels.attention import fuse_scaled_dot_product
 from simdist.launcher.kernels.flash_packages import provide_flash_attention
+from simdist.launcher.kernels.fused_adam import provide_fused_adam
 from simdist.launcher.kernels.importer import StandInFinder
 from simdist.launcher.lobby import JoinRequest, send_request
 from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec, ShapeReport
@@ -104,6 +105,7 @@ class RankProcess:
         if context.spec.cuda_available:
             sys.meta_path.insert(0, finder)
             provide_flash_attention(context, finder)
+            provide_fused_adam(finder)
         steps.install()
         watch_children(self)
         metrics.sinks.append(steps.log)
