@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.exhaustive(keep=["ddp"])
 @pytest.mark.parametrize(
-    "styles", ["ddp penalty", "plain checkpoint reentrant", "fsdp", "counter shrinking", "transformers"]
+    "styles", ["ddp penalty", "compiled checkpoint reentrant", "fsdp", "counter shrinking", "transformers"]
 )
 def test_replays_save_passes_and_change_neither_operations_nor_memory(tmp_path, capfd, styles):
     full, fast = (

@@ -114,6 +114,7 @@ def describe_call(module: nn.Module, args: Any, kwargs: Any) -> Signature:
             raise NotRepeatableError
     signature = Signature()
     signature.add([args, kwargs, torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")])
+    signature.add(torch._C._get_fp32_precision_getter("cuda", "matmul"))
     signature.add([value for part in parts for name, value in vars(part).items() if name not in _MODULE_INTERNALS])
     for kind in dict.fromkeys(map(type, parts)):
         signature.add([scope.get(name) for scope, name in _list_globals(kind)])

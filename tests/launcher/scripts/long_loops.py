@@ -62,6 +62,8 @@ def build(style):
         model.model.norm.forward = lambda x: (next(calls), x)[1]
         return model
     model = Model(style).cuda()
+    if style == "compiled":
+        return torch.compile(model)
     if style == "fsdp":
         for module in (*model.blocks, model):
             fully_shard(module)
