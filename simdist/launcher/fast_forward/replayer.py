@@ -23,6 +23,8 @@ from simdist.launcher.rank.context import RankContext
 _EQUAL_STEPS = 8
 #: One step in this many runs in full as a check. A prime does not keep meeting the same step of a period.
 _CHECK_INTERVAL = 97
+#: New tapes get this many steps to reproduce one that ran in full, because the first may happen to log or evaluate.
+_MAX_TRIALS = 3
 #: A module with more distinct signatures has arguments that never repeat.
 _MAX_TAPES = 16
 #: Optimizers whose updates have no FLOPs, and change nothing that has data but their step counters.
@@ -48,6 +50,9 @@ class PassReplayer:
         self._local_optimizers: WeakSet[Optimizer] = WeakSet()
         #: The distinct steps so far, by their operations without rounding errors.
         self._known: dict[Hashable, StepOps] = {}
+        self._seen_in_full: set[Hashable] = set()
+        #: The steps that have replayed new tapes, as long as none has equaled a step that ran in full.
+        self._suspects: list[int] = []
         #: The number of collectives and messages up to the current step, and in the last step that ran in full.
         self._posted = self._usual_calls = 0
         self.has_replayed = self._is_unchecked = self._runs_in_full = self._is_observing = False
@@ -63,10 +68,13 @@ class PassReplayer:
         self._posted += calls
         if not self.has_replayed:
             self._usual_calls = calls
-        elif not is_new:
+            self._seen_in_full.add(key)
+        elif key in self._seen_in_full:
             self._is_unchecked = False
+            self._suspects.clear()
         elif self._is_unchecked and calls <= self._usual_calls:  # with more, it is a synchronization
-            self._give_up(f"step {step} may be wrong, because its passes were replayed and it differs from all before")
+            self._suspects.append(step)
+            self._is_enabled = len(self._suspects) < _MAX_TRIALS
         while self._observations:
             self._keep_tape(self._observations.pop(), step)
         # A new kind of step may leave state behind, such as an outer momentum, which raises the next step's memory.
@@ -121,7 +129,10 @@ class PassReplayer:
 
     def list_notes(self) -> list[str]:
         """Return what was assumed, and where a check has failed."""
-        return [f"{note}; {_REMEDY}" for note in self._notes]
+        notes = list(self._notes)
+        if steps := ", ".join(map(str, self._suspects)):
+            notes.append(f"these replayed steps may be wrong, because they equal none that ran in full: {steps}")
+        return [f"{note}; {_REMEDY}" for note in notes]
 
     def _start_if_steady(self, waves: StepOps) -> None:
         flops = sum(op.flops for wave in waves for op in wave if isinstance(op, ComputeOp) and op.purpose == "backward")

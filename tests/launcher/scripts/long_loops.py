@@ -88,6 +88,8 @@ def main():
             penalties.clear()
         optimizer.step()
         optimizer.zero_grad()
+        if step % 10 == 1:  # logging, which the first replayed step meets
+            loss.item()
         if int(optimizer.state[params[0]]["step"]) % PERIOD == 0:
             outer_state = outer_state or [torch.zeros(2**21, device="cuda")]
             dist.all_reduce(outer_state[0])
