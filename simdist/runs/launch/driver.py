@@ -20,6 +20,7 @@ from simdist.runs.folder import create_run_folder
 from simdist.runs.launch.files import guard_files
 from simdist.runs.launch.folder import LaunchFolder
 from simdist.runs.launch.imported_losses import extend_launch, read_losses
+from simdist.runs.launch.layout import review_nodes
 from simdist.runs.launch.measured_speed import MeasuredLaunch
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.launch.shapes import review_shapes, summarize_memory
@@ -95,6 +96,7 @@ def launch_script(
         if status != "done":
             results.record.finish(complete=False)
         notes = [
+            *review_nodes(settings),
             *speed.notes,
             *outcome.notes,
             *review_shapes(outcome.shapes),
@@ -109,7 +111,7 @@ def launch_script(
         except RunError as error:  # must not hide the script's own failure
             raise RunError("\n".join(filter(None, [outcome.error, str(error)]))) from error
         if losses and status == "done":
-            summary = extend_launch(folder, settings, results.record.log, summary, losses)
+            summary = extend_launch(folder, settings, results.record.log, recorder.steps, summary, losses)
     for note in summary["notes"]:
         log(note)
     kept = f"{len(recorder.steps)} steps are saved in {folder}"
