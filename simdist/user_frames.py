@@ -6,6 +6,7 @@ import linecache
 import os
 import sys
 import traceback
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -76,12 +77,17 @@ def _find_cause(error: BaseException) -> BaseException | None:
 
 
 def _is_user_frame(frame: FrameType, packages: set[str]) -> bool:
-    package = str(frame.f_globals.get("__name__", "")).partition(".")[0]
-    if package in _LIBRARIES or frame.f_code.co_filename == "<string>":
+    return frame.f_code.co_filename != "<string>" and is_user_module(frame.f_globals, packages)
+
+
+def is_user_module(names: Mapping[str, object], packages: Collection[str] = ()) -> bool:
+    """Return whether the module with these globals is the user's own, or belongs to one of ``packages``."""
+    package = str(names.get("__name__", "")).partition(".")[0]
+    if package in _LIBRARIES:
         return False
     if package in packages or package.startswith((USER_MODULE_PREFIX, "__main__")):
         return True
-    file = frame.f_globals.get("__file__")
+    file = names.get("__file__")
     return bool(file) and {"site-packages", "dist-packages"}.isdisjoint(Path(str(file)).parts)
 
 

@@ -40,3 +40,19 @@ def test_a_change_that_no_signature_shows_is_reported(tmp_path):
         long_loops.__file__, ["hidden"], workers=1, out=tmp_path / "run", shapes_only=True, max_steps=30
     )
     assert any("before step 30 may be wrong" in note and "fast_forward" in note for note in run.summary["notes"])
+
+
+def test_a_rare_repeated_backward_pass_runs(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import torch\n"
+        "model = torch.nn.Sequential(torch.nn.Linear(512, 512), torch.nn.Linear(512, 512))\n"
+        "optimizer = torch.optim.SGD(model.parameters(), lr=0.1)\n"
+        "for step in range(20):\n"
+        "    loss = model(torch.randn(512, 512)).sum()\n"
+        "    if step == 16:\n"
+        "        loss.backward(retain_graph=True)\n"
+        "    loss.backward()\n"
+        "    optimizer.step()\n"
+    )
+    assert simdist.launch(script, workers=1, out=tmp_path / "run", shapes_only=True).summary["steps"] == 20

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import functools
+import linecache
+import re
+import sys
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import replace
+from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -18,6 +22,7 @@ from simdist.launcher.fast_forward.observation import Observation, watch_backwar
 from simdist.launcher.fast_forward.tape import ComputeBuffer, Tape
 from simdist.launcher.rank.call_signature import NotRepeatableError, describe_call
 from simdist.launcher.rank.context import RankContext
+from simdist.user_frames import is_user_module
 
 #: Calls are recorded once this many steps in a row have had equal backward passes.
 _EQUAL_STEPS = 8
@@ -29,6 +34,7 @@ _MAX_TRIALS = 3
 _MAX_TAPES = 16
 #: Optimizers whose updates have no FLOPs, and change nothing that has data but their step counters.
 _SKIPPED_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+_PARTIAL_BACKWARD = re.compile(r"\b(retain_graph|create_graph|autograd\.grad)\b")
 _REMEDY = "--set launch.fast_forward=false runs every step in full"
 
 
@@ -137,7 +143,11 @@ class PassReplayer:
     def _start_if_steady(self, waves: StepOps) -> None:
         flops = sum(op.flops for wave in waves for op in wave if isinstance(op, ComputeOp) and op.purpose == "backward")
         self._backward_flops.append(flops)
-        if self._backward_flops.count(flops) == _EQUAL_STEPS:
+        if self._backward_flops.count(flops) < _EQUAL_STEPS:
+            return
+        # A replayed forward pass cannot serve such a call, which may come only now and then, as in lazy regularization.
+        self._is_enabled = not _mentions_partial_backward()
+        if self._is_enabled:
             self._buffer = ComputeBuffer(self._context)
             self._intercept_calls()
 
@@ -226,6 +236,14 @@ class PassReplayer:
             return observation.run(module.forward, args, kwargs, signature.tensors)
         finally:
             self._is_observing = False
+
+
+def _mentions_partial_backward() -> bool:
+    """Return whether the script's own modules name a way to run a partial or repeated backward pass."""
+    modules = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
+    files = [str(names.get("__file__")) for names in modules if is_user_module(names)]
+    lines = (line for file in files if file.endswith(".py") for line in linecache.getlines(file))
+    return any(map(_PARTIAL_BACKWARD.search, lines))
 
 
 def _has_hooks(optimizer: Optimizer) -> bool:
