@@ -27,7 +27,8 @@ class HubConnection:
 
     def connect(self, connection: Connection, arena: Arena) -> None:
         """Make the calling process and thread the rank at the other end of ``connection``."""
-        self._connection, self._arena = connection, arena
+        self._connection = connection
+        self._arena = arena
         #: The number of collectives and messages so far.
         self.posted = 0
         self._pid, self._thread = os.getpid(), threading.get_ident()

@@ -38,7 +38,7 @@ GPU_PROPERTIES = {
 
 
 def describe_device(spec: ScriptSpec) -> DeviceProperties:
-    """Return the properties of the launch's device, with the memory against which its peak is judged."""
+    """Return the properties of the launch's device, with the memory with which its peak is compared."""
     properties = GPU_PROPERTIES.get(spec.device, DeviceProperties(f"simdist {spec.device}"))
     return replace(properties, total_memory=int(spec.device_bytes or properties.total_memory))
 

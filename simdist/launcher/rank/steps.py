@@ -271,7 +271,8 @@ class StepTracker:
         meter, recorder = self._context.meter, self._context.recorder
         recorder.flush()
         outer = meter.purpose, meter.method
-        meter.purpose, meter.method = "optimizer", method
+        meter.purpose = "optimizer"
+        meter.method = method
         try:
             yield
         finally:

@@ -164,7 +164,7 @@ class LayoutSearch:
 
 
 def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | None:
-    """Return why other layouts of a scenario cannot be judged, or None if they can."""
+    """Return why other layouts of a scenario cannot be compared, or None if they can."""
     if scenario.compute.profile is not None:
         return "compute.profile holds the times of this one"
     if scenario.compute.smallest.memory_bytes is None:
