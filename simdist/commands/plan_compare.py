@@ -27,6 +27,7 @@ from simdist.commands.plan_summary import (
 )
 from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
 from simdist.network.bottleneck_links import list_main_rates
 from simdist.results.compare.labels import join_labels
@@ -56,6 +57,7 @@ from simdist.scenario import Scenario, Sweep
 from simdist.units import format_count, format_rate, format_size, format_time
 
 
+@disable_full_gc(PLAN_THRESHOLD)
 def compare_command(
     points: Mapping[str, Scenario],
     tokens: float | None,

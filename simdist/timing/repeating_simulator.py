@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, fields
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ import numpy as np
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.network.array_types import Floats
 from simdist.timing.graph.background import InFlight, has_handles
 from simdist.timing.graph.batch_shares import find_micro_batches
 from simdist.timing.graph.closed_form import TaskTimes
@@ -99,7 +100,9 @@ def _shift(waves: tuple[tuple[Interval, ...], ...], seconds: float) -> list[tupl
 
 
 class RepeatingSimulator(StepSimulator):
-    """A :class:`StepSimulator` whose cost hardly grows with the number of equal micro-batches in a step."""
+    """A :class:`StepSimulator` that simulates equal micro-batches, and equal sections of steps, only once."""
+
+    _MERGES_SECTIONS = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -135,6 +138,12 @@ class RepeatingSimulator(StepSimulator):
         if self._latest is None or self._latest[0] is not timing or self._latest[1] != short.omitted:
             self._latest = timing, short.omitted, _extend(timing, self._look_up(short.ops).costs, short)
         return self._latest[2] or super().simulate(step, lag, number, clock)
+
+    def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
+        run = partial(super()._run, clock=clock)
+        if not self.is_stationary:
+            return run(graph, seconds, lag)
+        return self._shared.sections.simulate(graph, seconds, lag, self._times, run)
 
     def _shorten(self, step: StepOps) -> ShortStep | None:
         if id(step) not in self._short:

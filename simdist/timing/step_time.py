@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TypeAlias
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -104,24 +103,26 @@ class _PreparedStep:
     """The parts of a step that do not depend on its start time: its task graph and its collectives' algorithms."""
 
     costs: TimedGraph
-    plans: tuple[tuple[Plan, ...], ...]
+    planner: AlgorithmSelector
+
+    @cached_property
+    def plans(self) -> tuple[tuple[Plan, ...], ...]:
+        """The algorithm of each process group, for every collective in order."""
+        plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
+        for task in self.costs.graph.tasks:
+            if (op := task.collective) is not None:
+                chosen = self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
+                for place, part in zip(task.places, task.ops, strict=True):
+                    # A split collective reports the algorithm of its largest part.
+                    size = part.payload_bytes if isinstance(part, CollectiveOp) else 0
+                    if place not in plans or size > plans[place][0]:
+                        plans[place] = size, chosen
+        return tuple(plans[place][1] for place in sorted(plans))
 
     @cached_property
     def detached(self) -> DetachedGraph:
         """The task graph, with its non-blocking collectives on a stream of their own."""
         return detach_transfers(self.costs.graph)
-
-    @cached_property
-    def sections(self) -> tuple[tuple[slice, StepGraph], ...]:
-        """The task graph, split at barriers into sequential sections."""
-        graph = self.costs.graph
-        if graph not in _sections:
-            _sections[graph] = tuple(split_at_barriers(graph))
-        return _sections[graph]
-
-
-#: Networks that differ only in their rates share their graphs.
-_sections: WeakKeyDictionary[StepGraph, tuple[tuple[slice, StepGraph], ...]] = WeakKeyDictionary()
 
 
 class StepSimulator:
@@ -140,6 +141,7 @@ class StepSimulator:
 
     #: Maximum total number of elements in the cached step timings.
     _MAX_CACHED = 2**24
+    _MERGES_SECTIONS = False
 
     def __init__(
         self,
@@ -244,16 +246,7 @@ class StepSimulator:
     def _prepare(self, step: StepOps) -> _PreparedStep:
         graph = build_graph(step, self._overlap, self._shared.graphs)
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
-        plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
-        for task in costs.graph.tasks:
-            if (op := task.collective) is not None:
-                chosen = self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
-                for place, part in zip(task.places, task.ops, strict=True):
-                    # A split collective reports the algorithm of its largest part.
-                    size = part.payload_bytes if isinstance(part, CollectiveOp) else 0
-                    if place not in plans or size > plans[place][0]:
-                        plans[place] = size, chosen
-        return _PreparedStep(costs, tuple(plans[place][1] for place in sorted(plans)))
+        return _PreparedStep(costs, self.planner)
 
     def _price(
         self,
@@ -274,9 +267,9 @@ class StepSimulator:
         times: TaskTimes | None = None
         if not self._exact:
             times = self._evaluate_closed_form(prepared.costs.graph, seconds, lag, clock)
-            if times is None and len(prepared.sections) > 1:
+            if times is None and len(sections := split_at_barriers(prepared.costs.graph, self._MERGES_SECTIONS)) > 1:
                 run = partial(self._run, clock=clock)
-                times = simulate_sections(prepared.sections, seconds, lag, run)
+                times = simulate_sections(sections, seconds, lag, run)
         if times is None:
             times = self._replay(prepared.costs.graph, seconds, lag, clock)
         return summarize_times(prepared.costs.graph, times, kernels, times.begin[:0], times.end[:0])
@@ -321,10 +314,8 @@ def summarize_times(
         begin_times, end_times = begin_times[:, :1], end_times[:, :1]
         earlier_begin, earlier_end = earlier_begin[:, :1], earlier_end[:, :1]
     duration, advance = float(finish.max()), float(finish.min())
-    computes = np.array([task.computes for task in graph.tasks], dtype=bool)
-    communicates = np.array(
-        [task.collective is not None and not task.is_diagnostic for task in graph.tasks], dtype=bool
-    )
+    computes = graph.computes
+    communicates = graph.communicates
     busy = _busy_seconds(begin_times[computes], end_times[computes])
     communicating, either = (
         _busy_seconds(np.vstack([earlier_begin, begin_times[rows]]), np.vstack([earlier_end, end_times[rows]]))

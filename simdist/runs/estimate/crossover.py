@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from simdist.network.bottleneck_links import list_main_rates
-from simdist.runs.estimate.ranking import Ranking
+from simdist.runs.estimate.ranking import RankedMethod, Ranking
 from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
 from simdist.timing.compute.uncertainty import find_compute_range
 from simdist.timing.shared_results import SharedResults
@@ -37,7 +37,9 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
         return retime_step(plan, scale_slow_links(plan.scenario, 1 / slowness), shared)
 
     # The step time is convex in the links' slowness, and linear once they limit it, so secants approach from above.
-    points = [(_MAX_FACTOR, simulate(_MAX_FACTOR)), (_MAX_FACTOR / 2, simulate(_MAX_FACTOR / 2))]
+    points = [(slowness, seconds) for slowness, seconds in _list_curve_points(method) if seconds > target]
+    if len(points) < 2:
+        points = [(_MAX_FACTOR, simulate(_MAX_FACTOR)), (_MAX_FACTOR / 2, simulate(_MAX_FACTOR / 2))]
     for _ in range(_MAX_SIMULATIONS):
         (slower, longer), (slowness, seconds) = points[-2:]
         if longer <= max(seconds, target):
@@ -49,6 +51,13 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
             return _describe(ranking, method.candidate.label, guess)
         points.append((guess, simulate(guess)))
     return None
+
+
+def _list_curve_points(method: RankedMethod) -> list[tuple[float, float]]:
+    """Return the slowness of the links and the step time at each point of a method's curve, the slowest first."""
+    own, _ = find_slow_link(method.plan.scenario)
+    useful = method.plan.utilisation * method.plan.step_seconds
+    return [(own / rate, useful / utilization) for rate, utilization in sorted(method.curve.items()) if utilization]
 
 
 def _describe(ranking: Ranking, label: str, slowness: float) -> Crossover:

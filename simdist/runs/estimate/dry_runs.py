@@ -40,6 +40,12 @@ class _Model(NamedTuple):
     footprints: FootprintFn
 
 
+class _Cluster(NamedTuple):
+    settings: object
+    simulator: StepSimulator
+    shared: SharedResults
+
+
 #: The latest built-in decoders of this process. Other models depend on files and code, which may change between plans.
 _decoders = deque[_Model](maxlen=16)
 _OPERATOR_SHAPES = MetaShapeCache(below_autograd=True)
@@ -61,21 +67,20 @@ def _cache_footprints(measure: FootprintFn) -> FootprintFn:
 
 
 class SimulatorCache:
-    """Work that estimates share: their models and the latest step-time model.
+    """Work that estimates share: their models, and the latest dry runs and step-time models.
 
     Args:
         shortcuts: whether replays take shortcuts. Without them, times are bitwise those of a trained run.
         repeats: whether dry runs execute equal blocks, micro-batches and pipelines only once, which changes no result.
+        size: how many dry runs and step-time models to keep.
     """
 
-    def __init__(self, shortcuts: bool = True, repeats: bool = True) -> None:
-        #: The task graphs and collective durations of the latest step-time model.
-        self.shared = SharedResults()
+    def __init__(self, shortcuts: bool = True, repeats: bool = True, size: int = 1) -> None:
         self._shortcuts = shortcuts
         self._repeats = repeats
-        self._latest: tuple[tuple[object, ...], StepSimulator] | None = None
+        self._clusters = deque[_Cluster](maxlen=size)
         self._models: list[_Model] = []
-        self._recorded: tuple[tuple[Scenario, Task], tuple[Job, StepEstimates]] | None = None
+        self._recorded = deque[tuple[object, tuple[Job, StepEstimates]]](maxlen=size)
 
     def get_task(self, scenario: Scenario) -> Task:
         """Return :func:`build_meta_task` of a scenario, reusing the model of an earlier one."""
@@ -101,28 +106,38 @@ class SimulatorCache:
 
     def get(self, scenario: Scenario) -> StepSimulator:
         """Return the step-time model for a scenario's mesh, network, compute and overlap settings."""
+        return self._get_cluster(scenario).simulator
+
+    def get_shared(self, scenario: Scenario) -> SharedResults:
+        """Return the results of :meth:`get` that also hold at other link rates."""
+        return self._get_cluster(scenario).shared
+
+    def _get_cluster(self, scenario: Scenario) -> _Cluster:
         settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
-        if self._latest is None or self._latest[0] != settings:
-            self.shared = SharedResults()
-            self._latest = settings, build_step_simulator(scenario, shared=self.shared, shortcuts=self._shortcuts)
-        return self._latest[1]
+        cluster = next((known for known in self._clusters if known.settings == settings), None)
+        if cluster is None:
+            shared = SharedResults()
+            simulator = build_step_simulator(scenario, shared=shared, shortcuts=self._shortcuts)
+            cluster = _Cluster(settings, simulator, shared)
+            self._clusters.append(cluster)
+        return cluster
 
     def record(self, scenario: Scenario, task: Task) -> tuple[Job, StepEstimates]:
         """Return the job of a scenario, and the operations of its steps from a dry run."""
-        if self._recorded is not None and self._recorded[0] == (scenario, task):  # as after a check of its memory
-            return self._recorded[1]
+        for settings, known in self._recorded:
+            if settings == (task, scenario):  # as after a check of its memory
+                return known
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)
         estimate = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
-        self._recorded = (scenario, task), (job, estimate(scenario, job, self._repeats))
-        return self._recorded[1]
+        recorded = job, estimate(scenario, job, self._repeats)
+        self._recorded.append(((task, scenario), recorded))
+        return recorded
 
     def replay(self, recording: RecordedSteps, scenario: Scenario, **options: Any) -> Replay:
         """Return the :func:`replay` of a recording under the timing settings of ``scenario``."""
-        simulator = self.get(scenario)
-        return replay(
-            recording, scenario, shortcuts=self._shortcuts, shared=self.shared, simulator=simulator, **options
-        )
+        _, simulator, shared = self._get_cluster(scenario)
+        return replay(recording, scenario, shortcuts=self._shortcuts, shared=shared, simulator=simulator, **options)
 
 
 def build_planned_job(scenario: Scenario, task: Task, network_built: bool) -> Job:

@@ -41,6 +41,8 @@ from simdist.scenario.overrides import override
 _OPTIONAL_KEYS = ("mesh.sharding", "mesh.tensor", "mesh.experts", "activation_checkpointing", "accumulate_sync")
 #: A layout replaces a simpler one only if it is this much faster. Less is far within the error of a plan.
 MIN_GAIN = 1.02
+#: Searches for several methods return to the same meshes and layouts.
+SEARCH_CACHE_SIZE = 32
 
 
 class LayoutSearch:
@@ -83,7 +85,12 @@ class LayoutSearch:
             has_refitted = False
             while pending:
                 settings = pending.pop(0).settings
-                probe = probe_memory(change_plan(scenario, settings), self._simulators)
+                changed = change_plan(scenario, settings)
+                # One step shows most shortfalls, at a fraction of the cost of a schedule's period.
+                is_screened = settings and not has_refitted and changed.steps > 1
+                probe = probe_memory(override(changed, {"steps": 1}) if is_screened else changed, self._simulators)
+                if is_screened and self._has_room(probe):
+                    probe = probe_memory(changed, self._simulators)
                 if self._has_room(probe) if settings else probe.memory.fits():
                     estimate = plan(probe.scenario, self._simulators)
                     return estimate, describe_fit(settings, estimate)

@@ -32,7 +32,8 @@ def calibrate_plan(scenario: Scenario, measured: MeasuredStep) -> Calibration:
     estimate = plan(_build_measured_setup(scenario, measured.settings), simulators)
 
     def simulate(scale: float) -> float:
-        return retime_step(estimate, override(estimate.scenario, {"compute.scale": scale}), simulators.shared)
+        scaled = override(estimate.scenario, {"compute.scale": scale})
+        return retime_step(estimate, scaled, simulators.get_shared(estimate.scenario))
 
     seconds = measured.to_seconds(estimate.global_batch, estimate.scenario.workers)
     return calibrate(simulate, seconds, _describe_setup(estimate))

@@ -18,7 +18,7 @@ from simdist.network.flow_solver import load_kernel_ahead
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.candidates import BASELINE, BF16_LABEL, Candidate, list_candidates, select_precision
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
-from simdist.runs.estimate.layout_search import LayoutSearch
+from simdist.runs.estimate.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.runs.estimate.model_scenarios import vary_scenario
@@ -39,7 +39,7 @@ ONE_SITE = "AdamW, one site"
 #: Multiples of the cluster's bandwidth at which the utilization is estimated.
 CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
 #: About how many replays a ranking needs for each of those that its plans have needed so far.
-_REPLAYS_PER_PLAN = 50
+_REPLAYS_PER_PLAN = 10
 
 
 class TargetSetting(NamedTuple):
@@ -192,34 +192,44 @@ def rank_methods(
     precision = select_precision(scenario, given)
     scenario = override(scenario, precision)
     base = vary_scenario(scenario, BASELINE)
-    simulators = SimulatorCache()
+    simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     planner = LayoutSearch(base, given, simulators).plan_shared
-    started: list[tuple[Candidate, RunEstimate, MemoryFit, Callable[[], _Analysis]]] = []
+    rows: list[tuple[Candidate, RunEstimate, MemoryFit]] = []
+    queued: list[Callable[[], _Analysis]] = []
+    waits: list[Callable[[], list[_Analysis]]] = []
     left_out: dict[str, str] = {}
 
-    def start_analysis(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
+    def add_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
         candidate = replace(candidate, settings={**candidate.settings, **precision})
         if on_plan is not None:
             on_plan(candidate.label, estimate)
-        load_kernel_ahead(_REPLAYS_PER_PLAN)
-        # The searches take about as long as the plans, so they run on another core while the next method is planned.
-        wait = start_forked(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
-        started.append((candidate, estimate, fit, wait))
+        rows.append((candidate, estimate, fit))
+        queued.append(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
         return estimate
+
+    def start_analyses() -> None:
+        """Analyze the queued rows on another core. One process takes them all, so that they share their replays."""
+        batch = tuple(queued)
+        queued.clear()
+        if batch:
+            load_kernel_ahead(_REPLAYS_PER_PLAN)
+            waits.append(start_forked(lambda: [analyze() for analyze in batch]))
 
     plain = plan(base, simulators)
     first, *others = list_candidates(base, plain.global_batch)
-    baseline = start_analysis(first, *planner(base))
+    baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
+        if candidate.key is None:  # these rows need their own search for a layout, which takes as long
+            start_analyses()
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                start_analysis(candidate, *planner(varied))
+                add_row(candidate, *planner(varied))
                 scenarios[candidate.label] = varied
         except InputError as error:
             left_out[candidate.label] = str(error)
-    winner, fastest, *_ = min(started, key=lambda entry: _rank_plan(entry[1]))
+    winner, fastest, _ = min(rows, key=lambda entry: _rank_plan(entry[1]))
     alone = unhelpful = None
     try:
         if plain.bottleneck_bytes_per_step or base.network.has_own_links:
@@ -227,12 +237,13 @@ def rank_methods(
     except InputError as error:
         left_out[ONE_SITE] = str(error)
     if alone is not None:
-        start_analysis(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+        add_row(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+    start_analyses()
     if fastest.memory.fits() and has_unequal_sites(base):
         unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, planner)
     methods = []
-    for candidate, estimate, fit, wait in started:
-        target, curve, bottleneck = wait()
+    analyses = [analysis for wait in waits for analysis in wait()]
+    for (candidate, estimate, fit), (target, curve, bottleneck) in zip(rows, analyses, strict=True):
         later = Deferred[Mapping[float, float]](partial(_trace_utilization, estimate, SharedResults()))
         methods.append(RankedMethod(candidate, estimate, target, curve or later, bottleneck, fit=fit))
     if alone is not None and alone.fit.plan is not None:
@@ -269,7 +280,7 @@ def _analyze(
         target = _find_target_setting(candidate, estimate, utilization, simulators)
     except InputError:  # another rank or interval cannot be planned for this model
         target = None
-    shared = SharedResults(simulators.shared.graphs)  # all rows have the same overlap policy
+    shared = simulators.get_shared(estimate.scenario)
     curve = _trace_utilization(estimate, shared) if traces_curve else None
     return target, curve, find_bottleneck(estimate, shared)
 
@@ -303,8 +314,13 @@ def _find_target_setting(
         return estimate_step_seconds(vary_scenario(scenario, {key: value}), simulators)
 
     if ranks := candidate.ranks:
-        if (best := useful / estimate_seconds(ranks[0])) < target:
+        # The planned rank shows on which side of it the answer lies.
+        if useful / estimate.step_seconds >= target:
+            ranks = (current, *(rank for rank in ranks if rank > current))
+        elif (best := useful / estimate_seconds(ranks[0])) < target:
             return TargetSetting(key, current, None, best)
+        else:
+            ranks = tuple(rank for rank in ranks if rank < current)
         rank = ranks[bisect.bisect_right(ranks, useful / target, lo=1, key=estimate_seconds) - 1]
         return TargetSetting(key, current, rank, useful / estimate_seconds(rank))
     # With an interval of n, a round takes n * local + overhead seconds, of which n * useful are useful.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TypeAlias
@@ -101,6 +101,17 @@ class CollectiveTimer:
                 del self._times[next(iter(self._times))]
             self._times[key] = self._reuse_or_compute(key)
         return self._times[key]
+
+    def describe_conditions(self, axis: str, op: str, payload_bytes: int, root: int) -> Hashable:
+        """Return all that constant link capacities decide about a collective, whatever other traffic it meets."""
+        key = (axis, op, payload_bytes, root)
+        durations = self.compute_constant_durations(*key)
+        capacities = self._network.capacities
+        used = capacities if durations is None else capacities[durations.all_links]
+        plans = self.planner.select_plans(*key)
+        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
+        distinct = tuple({id(plan): plan for plan in plans}.values())
+        return distinct if len(distinct) == 1 else plans, used.tobytes()
 
     def _reuse_or_compute(self, key: tuple[str, str, int, int]) -> GroupDurations | None:
         """Return the durations from an earlier network if the collective's links are unchanged, or compute them."""

@@ -74,12 +74,14 @@ class SegmentPipeline:
         in_flight: maximum number of segments in flight.
         tail: latency and limit on bytes in flight that replace those of the messages' own routes, or None to keep them.
         asks: whether a nonempty segment waits for the acknowledgment of an earlier segment.
+        only_round: the messages if they all start at once, and so need no pacing; otherwise empty.
     """
 
     def __init__(self, rounds: Rounds, in_flight: int, tail: Route | None = None, *, asks: bool = False) -> None:
         self.in_flight = in_flight
         self.tail = tail
         self.asks = asks
+        self.only_round = rounds[0][0] if in_flight == 1 and len(rounds) == 1 and rounds[0][1] == 1 else ()
         self._remaining = iter_segments(rounds, in_flight)
         self._next = next(self._remaining, None)
         #: Messages of the latest segment that have not yet left their links.

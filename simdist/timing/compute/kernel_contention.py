@@ -13,7 +13,6 @@ One log shows 24 channels within an A100 server, and two over one 200 Gbit/s NIC
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from weakref import WeakKeyDictionary
 
 from simdist.communication.descriptors import ComputeOp
@@ -114,9 +113,9 @@ def _insert_kernels(graph: StepGraph, has_kernels: tuple[bool, ...]) -> tuple[St
     for part in find_sections(graph):
         section_kernels: list[int] = []
         for task, earlier, marked in zip(graph.tasks[part], graph.dependencies[part], has_kernels[part], strict=True):
-            barrier = previous_kernels if all(number < part.start for number in earlier) else ()
+            barrier = previous_kernels if max(earlier, default=-1) < part.start else ()
             new_indices.append(len(tasks))
-            tasks.append(replace(task, after=(*(new_indices[number] for number in task.after), *barrier)))
+            tasks.append(task.reschedule([*map(new_indices.__getitem__, task.after), *barrier]))
             if marked:
                 work = ComputeOp(0.0, purpose="communication", what=f"kernels of {task.row}")
                 after = (*(new_indices[number] for number in sorted(earlier)), *barrier)

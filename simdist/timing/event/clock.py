@@ -369,7 +369,8 @@ class EventClock(GraphExecutor):
         parts = first.carried.setdefault(at, [])
         parts.append((collective.op.payload_bytes, event))
         if len(parts) == first.prepared.parts[at]:
-            event = replace(event, start=parts[0][1].start, plan=max(parts, key=lambda part: part[0])[1].plan)
+            if len(parts) > 1:
+                event = replace(event, start=parts[0][1].start, plan=max(parts, key=lambda part: part[0])[1].plan)
             self.events.append(event)
             for place in places:
                 self._submissions[place.worker].answer(place, event)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
+from simdist.communication.algorithms.base import Round
 from simdist.network.array_types import Floats
 from simdist.network.flow_simulator import FlowSimulator, Route
 from simdist.network.max_min_fairness import Sharing
@@ -95,17 +96,17 @@ class SimulatedTransport:
 
     def send_collective(self, group: Sequence[int], segments: SegmentPipeline, over: Callable[[], None]) -> None:
         """Send a process group's collective in pipelined ``segments``, and call ``over`` when all have arrived."""
+        if segments.only_round:
+            self._send_round(group, segments.only_round, segments.tail, over)
+            return
         while (started := segments.start()) is not None:
             number, transfers = started
             needs_ack = segments.asks and any(size for *_, size in transfers)
             proceed = partial(self.send_collective, group, segments, over)
             # With barrier rounds only the arrival matters, so departure and arrival are one event.
             on_arrival = partial(self._on_barrier_arrival, segments, number, proceed)
-            tail = segments.tail
             for source, target, size in transfers:
-                route = self._network.route(group[source], group[target])
-                if tail is not None:
-                    route = Route(route.links, tail.latency, tail.word, tail.window)
+                route = self._find_route(group[source], group[target], segments.tail)
                 if segments.in_flight == 1:
                     self._start(route, size, on_arrival)
                 else:
@@ -115,6 +116,22 @@ class SimulatedTransport:
                     self._start(Route(route.links, 0.0, route.word, route.window), size, on_departure)
         if segments.is_finished:
             over()
+
+    def _send_round(self, group: Sequence[int], transfers: Round, tail: Route | None, over: Callable[[], None]) -> None:
+        pending = len(transfers)
+
+        def count_arrival() -> None:
+            nonlocal pending
+            pending -= 1
+            if not pending:
+                over()
+
+        for source, target, size in transfers:
+            self._start(self._find_route(group[source], group[target], tail), size, count_arrival)
+
+    def _find_route(self, source: int, target: int, tail: Route | None) -> Route:
+        route = self._network.route(source, target)
+        return route if tail is None else Route(route.links, tail.latency, tail.word, tail.window)
 
     def defer_collective(
         self, send: Callable[[Callable[[], None]], None], seconds: Callable[[], float], over: Callable[[], None]

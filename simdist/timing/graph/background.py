@@ -96,7 +96,7 @@ def _detach(graph: StepGraph) -> DetachedGraph:
             transfers[number], stream = tags_by_wave[task.places[0][0]], BACKGROUND_STREAM
         elif isinstance(op, HandleOp) and op.action == "wait":
             waits[number], stream = op.tag, WAIT_STREAM
-        tasks.append(replace(task, stream=stream, after=tuple(after)))
+        tasks.append(task.reschedule(after, stream))
     return DetachedGraph(StepGraph(graph.step, tuple(tasks)), transfers, waits)
 
 
@@ -163,7 +163,7 @@ def _join_transfers(
         first = len(tasks)
         for number, task in enumerate(detached.graph.tasks):
             awaited = [n for n, owners in tags.items() if detached.waits.get(number) in owners]
-            tasks.append(replace(task, after=(0, *(first + n for n in task.after), *awaited)))
+            tasks.append(task.reschedule([0, *[first + n for n in task.after], *awaited]))
             if number in detached.transfers:
                 tags[first + number] = detached.transfers[number]
         if len(detached.joined) >= _MAX_JOINED:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise
+from typing import TypeAlias
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -12,6 +13,11 @@ from simdist.network.array_types import Floats
 from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.graph.closed_form import TaskTimes
 from simdist.timing.graph.tasks import StepGraph
+
+Sections: TypeAlias = "tuple[tuple[slice, StepGraph], ...]"
+
+#: Networks that differ only in their rates share their graphs.
+_sections: WeakKeyDictionary[StepGraph, dict[bool, Sections]] = WeakKeyDictionary()
 
 
 def find_sections(graph: StepGraph) -> list[slice]:
@@ -32,18 +38,36 @@ def find_sections(graph: StepGraph) -> list[slice]:
     return [slice(start, stop) for start, stop in pairwise([*cuts, len(graph.tasks)])]
 
 
-def split_at_barriers(graph: StepGraph) -> Iterator[tuple[slice, StepGraph]]:
-    """Yield each section of :func:`find_sections` as a slice of task indices and a subgraph."""
-    for part in find_sections(graph):
-        section_tasks = tuple(
-            replace(task, after=tuple(earlier - part.start for earlier in task.after if earlier >= part.start))
-            for task in graph.tasks[part]
-        )
-        yield part, StepGraph(graph.step, section_tasks)
+def split_at_barriers(graph: StepGraph, merges: bool = False) -> Sections:
+    """Return each section of :func:`find_sections` as a slice of task indices and a subgraph.
+
+    Args:
+        merges: whether to join consecutive sections that have at most one collective, and thus no contention.
+    """
+    known = _sections.setdefault(graph, {})
+    if merges not in known:
+        parts = _merge_serial_sections(graph) if merges else find_sections(graph)
+        known[merges] = tuple((part, _extract_section(graph, part)) for part in parts)
+    return known[merges]
+
+
+def _merge_serial_sections(graph: StepGraph) -> Iterator[slice]:
+    def is_serial(part: slice) -> bool:
+        return part.stop - part.start == 1 or sum(task.collective is not None for task in graph.tasks[part]) <= 1
+
+    for serial, group in groupby(find_sections(graph), is_serial):
+        parts = list(group)
+        yield from [slice(parts[0].start, parts[-1].stop)] if serial else parts
+
+
+def _extract_section(graph: StepGraph, part: slice) -> StepGraph:
+    start = part.start
+    tasks = [task.reschedule([n - start for n in task.after if n >= start]) for task in graph.tasks[part]]
+    return StepGraph(graph.step, tuple(tasks))
 
 
 def simulate_sections(
-    parts: tuple[tuple[slice, StepGraph], ...],
+    parts: Sections,
     seconds: Floats,
     lag: Floats,
     run: Callable[[StepGraph, Floats, Floats], TaskTimes],
@@ -58,10 +82,21 @@ def simulate_sections(
         lag: time at which each worker starts the step; shape [workers].
         run: simulates one section, given its graph, task durations and each worker's start time.
     """
-    begin, end, finish = np.zeros(seconds.shape), np.zeros(seconds.shape), lag
+    begins = []
+    ends = []
+    finish = lag
     for number, (tasks, graph) in enumerate(parts):
         if number and finish.max() - finish.min() > TIME_RTOL * finish.max():
             return None
         times = run(graph, seconds[tasks], finish)
-        begin[tasks], end[tasks], finish = times.begin, times.end, times.finish
-    return TaskTimes(begin, end, finish)
+        begins.append(times.begin)
+        ends.append(times.end)
+        finish = times.finish
+    return TaskTimes(_join_rows(begins, seconds.shape), _join_rows(ends, seconds.shape), finish)
+
+
+def _join_rows(parts: list[Floats], shape: tuple[int, ...]) -> Floats:
+    """Concatenate arrays of shape [tasks, workers], without expanding those that are broadcast over the workers."""
+    if any(part.strides[-1] for part in parts):
+        return np.concatenate(parts)
+    return np.broadcast_to(np.concatenate([part[:, :1] for part in parts]), shape)

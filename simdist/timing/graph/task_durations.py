@@ -88,7 +88,8 @@ def time_tasks(
     if compute.contention:
         graph, kernels = add_kernel_tasks(graph, contention.kernel_seconds)
     # The kernels of collectives take the same time on slow and fast workers.
-    computes = np.array([task.computes and n not in kernels for n, task in enumerate(graph.tasks)], dtype=bool)
+    computes = graph.computes.copy()
+    computes[list(kernels)] = False
     models = {id(model): model for model in (compute, *compute.by_worker)}
     seconds = {key: _estimate_durations(step, graph, model, kernels) for key, model in models.items()}
     for key, model in models.items():

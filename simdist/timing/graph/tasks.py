@@ -12,8 +12,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
+
+import numpy as np
+import numpy.typing as npt
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
 from simdist.timing.event.types import DIAGNOSTIC
@@ -43,6 +46,9 @@ class GraphTask:
         share: for a split compute operation, this task's fraction of its duration.
         first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
+        collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
+        is_diagnostic: whether that only collects diagnostics: it synchronizes workers but costs no bytes or time.
+        payload_bytes: total payload of the task's collectives.
     """
 
     ops: WaveOps
@@ -52,26 +58,26 @@ class GraphTask:
     share: float = 1.0
     first: bool = False
     overlaps_passes: bool = False
+    collective: CollectiveOp | None = field(init=False, repr=False, compare=False)
+    is_diagnostic: bool = field(init=False, repr=False, compare=False)
+    payload_bytes: int = field(init=False, repr=False, compare=False)
+    computes: bool = field(init=False, repr=False, compare=False)
 
-    @cached_property
-    def collective(self) -> CollectiveOp | None:
-        """The task's first collective, whose axis, op and root the others share; None for other kinds of task."""
-        first = self.ops[0]
-        return first if isinstance(first, CollectiveOp) else None
+    def __post_init__(self) -> None:
+        op = self.ops[0]
+        derived = vars(self)
+        if isinstance(op, CollectiveOp):
+            size = sum([part.payload_bytes for part in self.ops if isinstance(part, CollectiveOp)])
+            derived.update(collective=op, is_diagnostic=op.purpose == DIAGNOSTIC, payload_bytes=size, computes=False)
+        else:
+            derived.update(collective=None, is_diagnostic=False, payload_bytes=0, computes=isinstance(op, ComputeOp))
 
-    @cached_property
-    def is_diagnostic(self) -> bool:
-        """Whether this collective only collects diagnostics: it synchronizes workers but costs no bytes or time."""
-        return self.collective is not None and self.collective.purpose == DIAGNOSTIC
-
-    @cached_property
-    def payload_bytes(self) -> int:
-        """Total payload of the task's collectives, in bytes."""
-        return sum(op.payload_bytes for op in self.ops if isinstance(op, CollectiveOp))
-
-    @cached_property
-    def computes(self) -> bool:
-        return isinstance(self.ops[0], ComputeOp)
+    def reschedule(self, after: Iterable[int], stream: str | None = None) -> GraphTask:
+        """Return a copy with other dependencies, and optionally on another stream."""
+        # Plans copy every task several times, and ``dataclasses.replace`` takes several times as long.
+        other = object.__new__(GraphTask)
+        vars(other).update(vars(self), after=tuple(after), stream=stream or self.stream)
+        return other
 
     @property
     def row(self) -> str:
@@ -92,9 +98,20 @@ class StepGraph:
         last: dict[str, int] = {}
         dependencies = []
         for number, task in enumerate(self.tasks):
-            dependencies.append(frozenset((*task.after, *([last[task.stream]] if task.stream in last else ()))))
+            previous = last.get(task.stream)
+            dependencies.append(frozenset(task.after if previous is None else (*task.after, previous)))
             last[task.stream] = number
         return tuple(dependencies)
+
+    @cached_property
+    def computes(self) -> npt.NDArray[np.bool_]:
+        """The mask of the compute tasks."""
+        return np.array([task.computes for task in self.tasks], dtype=bool)
+
+    @cached_property
+    def communicates(self) -> npt.NDArray[np.bool_]:
+        """The mask of the collectives, without diagnostics."""
+        return np.array([task.collective is not None and not task.is_diagnostic for task in self.tasks], dtype=bool)
 
     @cached_property
     def dependents(self) -> tuple[tuple[int, ...], ...]:

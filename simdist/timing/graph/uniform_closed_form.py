@@ -16,6 +16,9 @@ from simdist.timing.compute.scheduler import ScalarScheduler
 from simdist.timing.graph.closed_form import LinkUse, TaskTimes, is_uncontended
 from simdist.timing.graph.tasks import SKIPPED, StepGraph
 
+#: The blocks of a model are alike, so contention usually shows within this many collectives.
+_EARLY_CHECK = 32
+
 
 class WorkersDifferError(Exception):
     """Raised if the task times may differ between workers, so that each worker must be evaluated."""
@@ -65,12 +68,19 @@ def evaluate_uniform(graph: StepGraph, timer: CollectiveTimer, seconds: Floats, 
             end = start + length
             if end > start:
                 uses.append((start, end, links))
+                if len(uses) == _EARLY_CHECK and not is_uncontended(uses, timer.num_links):
+                    return None
         begins.append(begin)
         ends.append(end)
     if not is_uncontended(uses, timer.num_links):
         return None
     begin_times, end_times = (np.broadcast_to(np.array(times)[:, None], seconds.shape) for times in (begins, ends))
     return TaskTimes(begin_times, end_times, np.full(len(lag), max([origin, *ends])))
+
+
+def merge_columns(values: Floats) -> Floats:
+    """Return ``values`` with a last dimension of size 1 if it is constant along it, and otherwise as it is."""
+    return values[..., :1].copy() if is_uniform(values) else values
 
 
 def is_uniform(values: Floats) -> bool:

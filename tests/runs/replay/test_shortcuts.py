@@ -11,6 +11,7 @@ from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.engines.dry_run import MetaDescriptors
 from simdist.runs.estimate.core import SimulatorCache, plan
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.retiming import change_network, retime_step
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.core import open_recording, replay
 from simdist.scenario.timing_config import Conditions
@@ -141,6 +142,22 @@ def test_plans_with_equal_and_unequal_blocks_and_sites_match_the_full_simulation
 @pytest.mark.parametrize("seed", range(8))
 def test_pipelines_match_the_full_simulation(seed):
     check_same_plan(draw_scenario(seed, staged=True))
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("seed", range(16))
+def test_sections_that_networks_share_match_the_full_simulation(seed):
+    rng = random.Random(seed)
+    # Reductions between the sites and gathers within them contend for the NICs.
+    network = {"topology": "sites", "site_size": 2, "server_size": 1, "site_bandwidth": 1e6, "bandwidth": 1e5}
+    network["collectives"] = rng.choice(["ring", "nccl"])
+    scenario = build_scenario(**METHODS[seed % 8], mesh__replicas=2, accumulate=rng.choice([1, 5]), network=network)
+    simulators = SimulatorCache()
+    estimate = plan(scenario, simulators)
+    for key in ("bandwidth", "site_bandwidth", "bandwidth"):
+        other = change_network(scenario, **{key: 10 ** rng.uniform(4, 7)})
+        full = replay(open_recording(estimate.recording), other).step_seconds
+        assert retime_step(estimate, other, simulators.get_shared(scenario)) == pytest.approx(full, rel=1e-9)
 
 
 def build_scenario(**changes):
