@@ -168,14 +168,23 @@ class Job:
 
     def restrict_to_stage(self, index: int) -> Job:
         """Return the job of one pipeline stage, for workers from :meth:`Worker.within_stage`."""
-        return replace(self, task=self.stages[index], stages=())
+        return self._stage_jobs[index]
+
+    @cached_property
+    def _stage_jobs(self) -> tuple[Job, ...]:
+        return tuple(replace(self, task=stage, stages=()) for stage in self.stages)
 
     def layout(self) -> Layout:
-        task, rule, mesh = self.task, self.rule, self.mesh
+        """Return the sharding of the task's parameters."""
+        return self._layout
+
+    @cached_property
+    def _layout(self) -> Layout:
+        task = self.task
         return Layout(
             task.units,
-            rule,
-            mesh,
+            self.rule,
+            self.mesh,
             reshard_after_forward=self.reshard_after_forward,
             vectors_apart=self.vectors_apart,
             stretches=task.stretches,

@@ -293,13 +293,13 @@ def _note_compression(scenario: Scenario, job: Job) -> Iterator[str]:
 
 def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:
     """Warn if ``mesh.gradient_sync``, ``mesh.matrix_batches`` or ``mesh.shard_dim`` has no effect."""
-    mesh, layout = scenario.mesh, job.layout()
-    if mesh.gradient_sync is not None and not (mesh.replicas > 1 and any(piece.synced for piece in layout.moving)):
+    mesh = scenario.mesh
+    if mesh.gradient_sync is not None and not (mesh.replicas > 1 and any(one.synced for one in job.layout().moving)):
         reason = (
             "the mesh has one replica" if mesh.replicas == 1 else f"{scenario.optimizer.name} averages no gradients"
         )
         yield f"mesh.gradient_sync: {mesh.gradient_sync} has no effect because {reason}"
-    if mesh.matrix_batches is not None and not (job.mesh.workers > 1 and layout.batched):
+    if mesh.matrix_batches is not None and not (job.mesh.workers > 1 and job.layout().batched):
         reason = "there is one worker" if job.mesh.workers == 1 else f"{scenario.optimizer.name} batches no matrices"
         yield f"mesh.matrix_batches: {mesh.matrix_batches} has no effect because {reason}"
     if mesh.shard_dim is not None and not job.shard_dims:

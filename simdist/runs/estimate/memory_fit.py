@@ -22,7 +22,13 @@ from simdist.runs.estimate.core import RunEstimate, SimulatorCache, build_planne
 from simdist.runs.estimate.memory import SAFETY_MARGIN, PeakMemory, estimate_job_memory
 from simdist.runs.estimate.model_scenarios import count_plan_steps
 from simdist.runs.estimate.one_site import list_sites
-from simdist.runs.estimate.pass_layouts import PassLayout, bound_step_seconds, get_pass_layout, list_smaller_layouts
+from simdist.runs.estimate.pass_layouts import (
+    PassLayout,
+    bound_blocked_seconds,
+    bound_step_seconds,
+    get_pass_layout,
+    list_smaller_layouts,
+)
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Job
@@ -164,19 +170,23 @@ def vary_passes(
     estimate_memory = cache(partial(_estimate_memory, probe, simulators))
     fitting: list[PassLayout] = []
     too_slow: list[PassLayout] = []
+    blocked = 0.0 if limit is None else bound_blocked_seconds(probe.scenario, probe.ops, simulators.get(probe.scenario))
+    least = math.inf
+    max_batch = math.inf
     for layout in layouts:
         rivals = [*too_slow, *(one for one in fitting if one.sends_no_more(layout))]
         mode = layout.checkpointing
         if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
             continue
-        if limit is not None and _has_too_many_activations(probe, layout):
+        if layout.batch > max_batch or (limit is not None and _has_too_many_activations(probe, layout)):
             continue
         with suppress(InputError):  # the workload or method does not support this layout
             changed, job, memory = estimate_memory(layout._replace(checkpointing=scenario.activation_checkpointing))
             settings = {**mesh, **layout.describe(probe.scenario)}
-            if limit is not None and bound_step_seconds(changed, job, mode) >= limit:
+            fits_unfused = partial(_fits_unfused_loss, probe._replace(scenario=changed), job, simulators, mode)
+            if limit is not None and blocked + bound_step_seconds(changed, job, mode) >= limit:
                 too_slow.append(layout)
-            elif not has_room(memory, margin, mode) or (any_loss and not fits_any_loss(probe, simulators, layout)):
+            elif not has_room(memory, margin, mode) or (any_loss and not fits_unfused()):
                 yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
             else:
                 fit = describe_fit(settings, plan(change_plan(scenario, settings), simulators))
@@ -184,6 +194,10 @@ def vary_passes(
                 if fit.plan:
                     fitting.append(layout)
                     limit = limit and min(limit, fit.plan.step_seconds)
+                    # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.
+                    if is_pipeline and fit.plan.step_seconds > least and layout.batch > fitting[-2].batch:
+                        max_batch = fitting[-2].batch
+                    least = min(least, fit.plan.step_seconds)
 
 
 def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = None) -> bool:
@@ -191,11 +205,17 @@ def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = Non
     return not memory.device or margin * memory.reserved(mode) <= memory.device
 
 
-def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache, layout: PassLayout | None = None) -> bool:
-    """Return whether ``probe``, by default in its own layout, fits in memory with PyTorch's own cross-entropy."""
+def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache) -> bool:
+    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy."""
+    job, _ = simulators.record(probe.scenario, simulators.get_task(probe.scenario))
+    return _fits_unfused_loss(probe, job, simulators, probe.scenario.activation_checkpointing)
+
+
+def _fits_unfused_loss(probe: MemoryProbe, job: Job, simulators: SimulatorCache, mode: Checkpointing) -> bool:
     compute = probe.scenario.compute.model_copy(update={"software": "eager"})
-    eager = probe._replace(scenario=probe.scenario.model_copy(update={"compute": compute}))
-    *_, memory = _estimate_memory(eager, simulators, layout or get_pass_layout(probe.scenario))
+    eager = probe.scenario.model_copy(update={"compute": compute, "activation_checkpointing": mode})
+    measure = simulators.get_footprints(simulators.get_task(probe.scenario))
+    _, memory = estimate_job_memory(eager, measure, job, probe.held, probe.ops)
     return memory.fits()
 
 

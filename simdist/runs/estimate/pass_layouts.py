@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from typing import Any, NamedTuple
 
-from simdist.communication.descriptors import ComputeOp
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.pass_order import describe_recomputation
+from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.runs.estimate.memory import CHECKPOINTING_MODES
+from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario
 from simdist.schedules import Job
+from simdist.timing.step_time import StepSimulator
 
 #: Values of ``mesh.sharding`` and ``accumulate_sync``. None sends less than an earlier one, except the third.
 _SHARDINGS = (("optimizer", "last"), ("gradients", "last"), ("full", "last"), ("full", "shards"))
@@ -119,3 +122,23 @@ def bound_step_seconds(scenario: Scenario, job: Job, checkpointing: Checkpointin
         for (flops, operators), count in work.items()
     )
     return seconds * min(compute.slowness) * scenario.accumulate / scenario.mesh.stages
+
+
+def bound_blocked_seconds(scenario: Scenario, ops: Sequence[StepOps], simulator: StepSimulator) -> float:
+    """Return a lower bound of the time that tensor and expert parallelism add to the passes, in any layout of a mesh.
+
+    Their bytes follow from the global batch, and take the least time if it is sent as one micro-batch.
+    """
+    planner = simulator.planner
+    if not planner.has_constant_links or any(group.batch_share < 1 for group in scenario.compute.groups):
+        return 0.0
+    transfers = Counter[tuple[str, str, int]]()
+    for wave, count in count_waves(ops[:1]):
+        for op in wave[:1]:  # the others may overlap with it
+            if isinstance(op, CollectiveOp) and op.purpose in BLOCKED_PASSES:
+                transfers[op.axis, op.op, op.payload_bytes * scenario.accumulate] += count
+    seconds = 0.0
+    for (axis, name, size), count in transfers.items():
+        algorithm = planner.select_plans(axis, name, size)[0]
+        seconds += count * planner.uncontended_seconds(planner.groups.by_axis[axis][0], name, size, 0, algorithm)
+    return seconds / scenario.accumulate

@@ -16,7 +16,7 @@ from simdist.runs.estimate.layout_search import MIN_GAIN, LayoutSearch
 from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.memory_fit import has_room
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
-from simdist.runs.estimate.pass_layouts import list_all_layouts
+from simdist.runs.estimate.pass_layouts import bound_blocked_seconds, list_all_layouts
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.scenario.overrides import override
 
@@ -59,6 +59,16 @@ def test_no_layout_with_room_in_memory_is_clearly_faster(settings):
     assert {one.global_batch for one in estimates} == {best.global_batch}
     fastest = min(one.step_seconds for one in estimates if has_room(one.memory, SAFETY_MARGIN))
     assert best.step_seconds <= MIN_GAIN**2 * fastest
+
+
+@pytest.mark.parametrize("axis", ["tensor", "experts"])
+def test_no_layout_is_faster_than_its_bound(axis):
+    mesh = {"mesh.shards": 1} if axis == "tensor" else {"workload.experts": 8, "workload.active_experts": 1}
+    scenario = build_scenario({**mesh, f"mesh.{axis}": 2, "accumulate": 2, "network.server_bandwidth": "50Gbit/s"})
+    blocked = bound_blocked_seconds(scenario, plan(scenario, CACHE).ops, CACHE.get(scenario))
+    for layout in list_all_layouts(scenario, ["mesh.sharding"]):
+        estimate = plan(override(scenario, layout.describe(scenario)), CACHE)
+        assert 0 < blocked <= estimate.step_seconds - estimate.busy["forward"] - estimate.busy["backward"]
 
 
 def test_experts_stay_in_place_if_their_weights_outweigh_the_tokens():
