@@ -12,6 +12,9 @@ from simdist.runs.estimate.layout_search import MIN_GAIN, LayoutSearch, explain_
 from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.scenario import Scenario
 
+#: See "Plans on GPUs" in docs/fidelity.md.
+_UNRELIABLE_WORKERS = 128
+
 
 @disable_full_gc(PLAN_THRESHOLD)
 def choose_layouts(points: Mapping[str, Scenario], given: Collection[str]) -> dict[str, dict[str, Any]]:
@@ -29,6 +32,8 @@ def choose_layouts(points: Mapping[str, Scenario], given: Collection[str]) -> di
         layouts[name] = fit.settings if fit.plan else {}
         title = "Best layout" if len(points) == 1 else f"Best layout for {name}"
         print(f"{title}: {_describe_choice(fit, configured)}")
+        if scenario.workers >= _UNRELIABLE_WORKERS:
+            print(f"  From {_UNRELIABLE_WORKERS} GPUs on, plans order measured layouts poorly: time a few of them.")
         if search.fixed:
             print(f"  Kept as you set them: {', '.join(search.fixed)}.")
     print("  Replicas and stages stay. Context parallelism and interleaved stages need `launch --shapes-only`.")
