@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from simdist.runs.estimate.batch_split import MAX_ACCUMULATE, count_micro_batches, reset_shares
@@ -131,3 +131,12 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
         stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def list_bf16_baselines(candidates: Sequence[Candidate]) -> Iterator[Candidate]:
+    """Yield the bf16 variants of the baselines among ``candidates``, for a ranking in another precision."""
+    labels = {CANDIDATES[0].label: BF16_LABEL, _LARGE_BATCH_LABEL: _BF16_LARGE_BATCH_LABEL}
+    for candidate in candidates:
+        if label := labels.get(candidate.label):
+            settings = {**candidate.settings, "wire.grads": "bf16"}
+            yield replace(candidate, label=label, settings=settings, study=None, exact=False)

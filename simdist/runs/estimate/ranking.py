@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from itertools import pairwise
@@ -16,7 +17,14 @@ from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.flow_solver import load_kernel_ahead
 from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
-from simdist.runs.estimate.candidates import BASELINE, BF16_LABEL, Candidate, list_candidates, select_precision
+from simdist.runs.estimate.candidates import (
+    BASELINE,
+    BF16_LABEL,
+    Candidate,
+    list_bf16_baselines,
+    list_candidates,
+    select_precision,
+)
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
 from simdist.runs.estimate.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.runs.estimate.lazy_fields import Deferred, LazyField, replace_lazily
@@ -134,6 +142,7 @@ class Ranking:
         left_out: the reason why each remaining method cannot be planned, by label.
         best_site: the index of the site that the one-site row uses.
         unhelpful_sites: of unequal sites, those that the fastest method across sites does not need.
+        _bf16_rows: the baselines in bf16, if ``methods`` send another precision; see :func:`add_bf16_label`.
     """
 
     scenario: Scenario
@@ -143,6 +152,7 @@ class Ranking:
     left_out: Mapping[str, str]
     best_site: int | None = None
     unhelpful_sites: UnhelpfulSites | None = None
+    _bf16_rows: tuple[RankedMethod, ...] = ()
 
     @property
     def one_site(self) -> RankedMethod | None:
@@ -238,6 +248,11 @@ def rank_methods(
         left_out[ONE_SITE] = str(error)
     if alone is not None:
         add_row(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+    listed = len(rows)
+    if base.codecs["grads"] != "bf16":
+        for candidate in list_bf16_baselines([first, *others]):
+            with suppress(InputError):  # another setting fixes the precision
+                add_row(candidate, *planner(vary_scenario(base, candidate.settings)))
     start_analyses()
     if fastest.memory.fits() and has_unequal_sites(base):
         unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, planner)
@@ -249,18 +264,23 @@ def rank_methods(
     if alone is not None and alone.fit.plan is not None:
         days = alone.fit.plan.count_days(1)
         methods = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in methods]
-    ranked = sorted(methods, key=lambda method: _rank_plan(method.plan))
-    return Ranking(scenario, tuple(ranked), baseline, utilization, left_out, alone.site if alone else None, unhelpful)
+    ranked = _sort_methods(methods[:listed])
+    site = alone.site if alone else None
+    return Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(methods[listed:]))
 
 
 def add_bf16_label(ranking: Ranking) -> Ranking:
-    """Return the ranking for programs, which repeats a bf16 baseline's row under :data:`BF16_LABEL`."""
+    """Return the ranking for programs, which look up the bf16 baselines by their labels in any precision."""
     methods = []
     for method in ranking.methods:
         methods.append(method)
         if method.plan is ranking.baseline and method.plan.scenario.codecs["grads"] == "bf16":
             methods.append(replace_lazily(method, candidate=replace(method.candidate, label=BF16_LABEL, study=None)))
-    return replace(ranking, methods=tuple(methods))
+    return replace(ranking, methods=_sort_methods([*methods, *ranking._bf16_rows]))
+
+
+def _sort_methods(methods: list[RankedMethod]) -> tuple[RankedMethod, ...]:
+    return tuple(sorted(methods, key=lambda method: _rank_plan(method.plan)))
 
 
 def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:

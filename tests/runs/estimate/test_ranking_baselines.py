@@ -65,6 +65,14 @@ def test_a_cluster_without_separate_sites_has_no_break_even(network):
     assert [method.break_even_token_factor for method in ranked.methods] == [None]
 
 
+@pytest.mark.parametrize("codec", ["bf16", "fp32"])
+def test_programs_find_the_bf16_baseline_in_any_precision(codec):
+    ranked = ranking.rank_methods(build_scenario({"wire.grads": codec}), given=["wire.grads"])
+    assert {method.plan.scenario.codecs["grads"] for method in ranked.methods} == {codec}
+    plans = {method.candidate.label: method.plan for method in ranking.add_bf16_label(ranked).methods}
+    assert plans["AdamW, bf16 gradients"].scenario.codecs["grads"] == "bf16"
+
+
 def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
     plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
     settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
