@@ -41,7 +41,7 @@ def describe_combinations(cls: type[Any], key: str) -> str:
     features = {
         name
         for name, feature in FEATURES.items()
-        if key in feature.keys.split() and feature.when and feature.when(method, scenario)
+        if key in feature.keys and feature.when and feature.when(method, scenario)
     }
     text = f"Schedules that [accept `{key}`](combinations.md#by-schedule)" if key in FEATURES else "All schedules"
     if rejecting := [name for name, conflicts in _list_conflicts().items() if features & conflicts.keys()]:
@@ -59,7 +59,7 @@ def _list_conflicts() -> dict[str, Conflicts]:
 def _format_feature(name: str, schedule: Schedule | None = None) -> str:
     """Name a feature by its keys, leaving out the settings of schedules other than ``schedule`` if one is given."""
     feature = FEATURES[name]
-    keys = feature.keys.split()
+    keys = list(feature.keys)
     if schedule is not None:
         fields = type(schedule).model_fields
         keys = [key for key in keys if not key.startswith("schedule.") or key.split(".")[1] in fields]

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 
 from simdist.errors import InputError, suggest
-from simdist.optimizers import SGD
+from simdist.optimizers import SGD, Rule
 from simdist.parallelism.replica import TRAINING_FEATURES
 from simdist.scenario.variable_length import has_unequal_payloads
-from simdist.schedules import DiLoCo, EveryStep, Job, Schedule
+from simdist.schedules import Job, Schedule, schedules
 from simdist.schedules.schedule import Conflicts
 from simdist.settings import Settings
 
@@ -22,7 +22,7 @@ Remedy: TypeAlias = str | Callable[[Schedule], str]
 
 
 class Feature(NamedTuple):
-    """Something that a scenario asks for, by default by changing one of the space-separated dotted ``keys``.
+    """Something that a scenario asks for, by default by changing one of the dotted ``keys``.
 
     Attributes:
         kind: describes the values that ask for it, unless all but the default do.
@@ -32,16 +32,29 @@ class Feature(NamedTuple):
             string replaces ``kind`` in the message.
     """
 
-    keys: str
+    keys: tuple[str, ...]
     kind: str = ""
     when: Callable[[Any, Any], object] | None = None
     remedy: Remedy = ""
     in_job: Callable[[Any, Job], object] | None = None
 
 
-def _optimizer(kind: str, when: Callable[[Any], object], keys: str = "optimizer") -> Feature:
-    remedy: Remedy = _suggest_optimizer if keys == "optimizer" else "{name: sgd, lr: 1}"
-    return Feature(keys, kind, lambda rule, _: hasattr(rule, "unwrap") and when(rule), remedy)
+class Requirement(NamedTuple):
+    """Features that need a class flag of the schedule to have a value.
+
+    Attributes:
+        otherwise: what a schedule with the other value does, for the message.
+    """
+
+    features: tuple[str, ...]
+    flag: str
+    value: bool
+    otherwise: str
+
+
+def _optimizer(kind: str, when: Callable[[Rule], object], keys: tuple[str, ...] = ("optimizer",)) -> Feature:
+    remedy: Remedy = _suggest_optimizer if keys == ("optimizer",) else "{name: sgd, lr: 1}"
+    return Feature(keys, kind=kind, when=lambda rule, _: hasattr(rule, "unwrap") and when(rule), remedy=remedy)
 
 
 def _suggest_optimizer(schedule: Schedule) -> str:
@@ -49,11 +62,11 @@ def _suggest_optimizer(schedule: Schedule) -> str:
     return "{name: sgd, lr: 0.01}" if needs_sgd else "{name: adamw, lr: 0.001}"
 
 
-def _keeps_weights(rule: Any) -> bool:
+def _keeps_weights(rule: Rule) -> bool:
     return rule.keeps_origin or any(rule.rule_for(role).has_modes for role in ("matrix", "head", "vector"))
 
 
-def _is_plain_sgd(rule: Any) -> bool:
+def _is_plain_sgd(rule: Rule) -> bool:
     return isinstance(rule, SGD) and not rule.momentum
 
 
@@ -61,7 +74,7 @@ def _describe_buffers(scenario: Any, job: Job) -> str:
     return f"whose buffer {min(buffers)!r} changes during training" if (buffers := job.task.buffers()) else ""
 
 
-def _updates_slices(rule: Any) -> bool:
+def _updates_slices(rule: Rule) -> bool:
     return rule.elementwise or rule._tensor_form is not None
 
 
@@ -69,70 +82,123 @@ def _has_unsliced_outer(scenario: Any, job: Job) -> bool:
     return _updates_slices(job.rule) and not _updates_slices(scenario.schedule.averages("replicas", job).rule)
 
 
-_OUTER, _COMPRESSION = "schedule.outer schedule.diloco.outer schedule.server", "compression.replicas compression.shards"
+_OUTER = ("schedule.outer", "schedule.diloco.outer", "schedule.server")
+_COMPRESSION = ("compression.replicas", "compression.shards")
 _MODES = "with separate evaluation parameters"
 FEATURES = {
-    **{key: Feature(key) for key in ("accumulate", "accumulate_sync", "activation_checkpointing", "attack", "privacy")},
-    **{key: Feature(key) for key in ("clip_grad_norm", "clip_grad_scope", "lr_schedule", *_COMPRESSION.split())},
-    **{key: Feature(key) for key in ("evaluation.ema", "evaluation.swa", "evaluation.of", "compute.profile")},
-    **{key: Feature(key) for key in ("wire.outer", "schedule.membership")},
-    **{key: Feature(f"mesh.{key}") for key in ("shards", "stages", "gradient_sync", "matrix_batches")},
-    "ema": Feature("evaluation.ema evaluation.swa"),
+    **{
+        key: Feature((key,))
+        for key in ("accumulate", "accumulate_sync", "activation_checkpointing", "attack", "privacy")
+    },
+    **{key: Feature((key,)) for key in ("clip_grad_norm", "clip_grad_scope", "lr_schedule", *_COMPRESSION)},
+    **{key: Feature((key,)) for key in ("evaluation.ema", "evaluation.swa", "evaluation.of", "compute.profile")},
+    **{key: Feature((key,)) for key in ("wire.outer", "schedule.membership")},
+    **{key: Feature((f"mesh.{key}",)) for key in ("shards", "stages", "gradient_sync", "matrix_batches")},
+    "ema": Feature(("evaluation.ema", "evaluation.swa")),
     # The model applies the output dtype itself, under any schedule.
-    "precision": Feature("precision.param_dtype precision.reduce_dtype"),
-    "one_replica": Feature("mesh.replicas", "1", lambda size, _: size == 1, "2"),
-    "one_stage": Feature("mesh.stages", "1", lambda size, _: size == 1, "2"),
-    "kept_params": Feature("mesh.sharding"),
+    "precision": Feature(("precision.param_dtype", "precision.reduce_dtype")),
+    "one_replica": Feature(("mesh.replicas",), kind="1", when=lambda size, _: size == 1, remedy="2"),
+    "one_stage": Feature(("mesh.stages",), kind="1", when=lambda size, _: size == 1, remedy="2"),
+    "kept_params": Feature(("mesh.sharding",)),
     "sharded_gradients": Feature(
-        "mesh.sharding", "gradients", lambda kind, s: kind == "gradients" and s._accumulate_sync != "last", "optimizer"
+        ("mesh.sharding",),
+        kind="gradients",
+        when=lambda kind, scenario: kind == "gradients" and scenario._accumulate_sync != "last",
+        remedy="optimizer",
     ),
-    "resharding": Feature("mesh.reshard_after_forward", "true", lambda reshards, _: reshards),
-    "by_unit": Feature("mesh.gradient_sync", "by_unit", lambda sync, _: sync == "by_unit"),
-    "lockstep": Feature("engine.lockstep", "true", lambda lockstep, _: lockstep),
+    "resharding": Feature(("mesh.reshard_after_forward",), kind="true", when=lambda reshards, _: reshards),
+    "by_unit": Feature(("mesh.gradient_sync",), kind="by_unit", when=lambda sync, _: sync == "by_unit"),
+    "lockstep": Feature(("engine.lockstep",), kind="true", when=lambda lockstep, _: lockstep),
     "unequal_lockstep": Feature(
-        "engine.lockstep", "true, with unequal payloads", lambda on, s: on and has_unequal_payloads(s)
+        ("engine.lockstep",),
+        kind="true, with unequal payloads",
+        when=lambda on, scenario: on and has_unequal_payloads(scenario),
     ),
-    "stacked": Feature("engine.name engine.block", "stacked", lambda name, _: name == "stacked", "inline"),
-    "overlap": Feature("overlap.policy", "", lambda _, s: s.overlap.problem(s.mesh.shards, False), "none"),
+    "stacked": Feature(
+        ("engine.name", "engine.block"), kind="stacked", when=lambda name, _: name == "stacked", remedy="inline"
+    ),
+    "overlap": Feature(
+        ("overlap.policy",),
+        when=lambda _, scenario: scenario.overlap.problem(scenario.mesh.shards, False),
+        remedy="none",
+    ),
     "omniscient": Feature(
-        "attack", "reading the honest gradients", lambda x, s: x.omniscient and s.mesh.replicas > 1, "sign_flip"
+        ("attack",),
+        kind="reading the honest gradients",
+        when=lambda attack, scenario: attack.omniscient and scenario.mesh.replicas > 1,
+        remedy="sign_flip",
     ),
-    "whole": Feature(_COMPRESSION, "comparing whole gradients", lambda method, _: method.whole),
-    "group_mean": Feature("compression.replicas", "tracking a fixed group's mean", lambda x, _: x.tracks_group_mean),
+    "whole": Feature(_COMPRESSION, kind="comparing whole gradients", when=lambda method, _: method.whole),
+    "group_mean": Feature(
+        ("compression.replicas",), kind="tracking a fixed group's mean", when=lambda method, _: method.tracks_group_mean
+    ),
     # A schedule can run gradient rules, and so list the former in ``trains``, but already have one of its own.
-    **dict.fromkeys(("gradient_rule", "sam"), _optimizer("taking a second gradient", lambda x: x.ascent_radius)),
-    "closure": _optimizer("needing the loss", lambda x: x.unwrap().needs_closure),
-    "outer_closure": _optimizer("needing the loss", lambda x: x.needs_closure, _OUTER),
-    "modes": _optimizer(_MODES, lambda x: x.has_modes),
-    "outer_modes": _optimizer(_MODES, lambda x: x.has_modes, _OUTER),
-    "kept_weights": _optimizer("keeping a second set of weights", lambda x: _keeps_weights(x.unwrap())),
-    "not_sgd": _optimizer("other than sgd", lambda x: not isinstance(x.unwrap(), SGD)),
-    "stateful": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x.unwrap())),
-    "stateful_server": _optimizer("with momentum, or not sgd", lambda x: not _is_plain_sgd(x), "schedule.server"),
-    "no_betas": _optimizer("without betas", lambda x: getattr(x.unwrap(), "betas", None) is None),
-    "matrix_optimizer": _optimizer("not elementwise", lambda x: not x.unwrap().elementwise),
-    "unsliced_optimizer": _optimizer("without a tensor-parallel form", lambda x: not _updates_slices(x.unwrap())),
-    "tensor": Feature("mesh.tensor", in_job=lambda _, job: job.task.tensor_split),
-    "experts": Feature("mesh.experts", in_job=lambda _, job: job.task._expert_split),
-    "sliced_outer": Feature(
-        "mesh.tensor", "with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
+    **dict.fromkeys(
+        ("gradient_rule", "sam"), _optimizer("taking a second gradient", when=lambda rule: rule.ascent_radius)
     ),
-    "checkpoint.every": Feature("checkpoint.every", in_job=lambda *_: True),
-    "buffers": Feature("workload", "with changing buffers, as in batch norm", in_job=_describe_buffers),
+    "closure": _optimizer("needing the loss", when=lambda rule: rule.unwrap().needs_closure),
+    "outer_closure": _optimizer("needing the loss", when=lambda rule: rule.needs_closure, keys=_OUTER),
+    "modes": _optimizer(_MODES, when=lambda rule: rule.has_modes),
+    "outer_modes": _optimizer(_MODES, when=lambda rule: rule.has_modes, keys=_OUTER),
+    "kept_weights": _optimizer("keeping a second set of weights", when=lambda rule: _keeps_weights(rule.unwrap())),
+    "not_sgd": _optimizer("other than sgd", when=lambda rule: not isinstance(rule.unwrap(), SGD)),
+    "stateful": _optimizer("with momentum, or not sgd", when=lambda rule: not _is_plain_sgd(rule.unwrap())),
+    "stateful_server": _optimizer(
+        "with momentum, or not sgd", when=lambda rule: not _is_plain_sgd(rule), keys=("schedule.server",)
+    ),
+    "no_betas": _optimizer("without betas", when=lambda rule: getattr(rule.unwrap(), "betas", None) is None),
+    "matrix_optimizer": _optimizer("not elementwise", when=lambda rule: not rule.unwrap().elementwise),
+    "unsliced_optimizer": _optimizer(
+        "without a tensor-parallel form", when=lambda rule: not _updates_slices(rule.unwrap())
+    ),
+    "tensor": Feature(("mesh.tensor",), in_job=lambda _, job: job.task.tensor_split),
+    "experts": Feature(("mesh.experts",), in_job=lambda _, job: job.task._expert_split),
+    "sliced_outer": Feature(
+        ("mesh.tensor",), kind="with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
+    ),
+    "checkpoint.every": Feature(("checkpoint.every",), in_job=lambda *_: True),
+    "buffers": Feature(("workload",), kind="with changing buffers, as in batch norm", in_job=_describe_buffers),
     "early_clipping": Feature(
-        "clip_grad_scope", in_job=lambda s, job: s.schedule.averages("shards", job).clips_before_averaging
+        ("clip_grad_scope",),
+        in_job=lambda scenario, job: scenario.schedule.averages("shards", job).clips_before_averaging,
     ),
 }
-#: A class flag of schedules, the value that some features require, and what a schedule with the other value does.
 REQUIREMENTS = (
-    ("compresses", True, _COMPRESSION, "does not average gradients over that axis (a codec under wire may apply)"),
-    ("differs", True, "evaluation.of", "trains one shared model"),
-    ("differs", False, "modes", "synchronizes parameters, but not the state from which those for evaluation follow"),
-    ("sends_changes", True, "wire.outer", "sends no parameter changes"),
-    ("supports_stages", True, "stages tensor experts", "needs the whole model on each replica"),
-    ("uniform", True, "lockstep", "makes different requests on different workers"),
-    ("timeless", True, "stacked overlap compute.profile", "depends on the order in which messages arrive"),
-    ("resumable", True, "checkpoint.every", "cannot be checkpointed, because it sets resumable or lockstep to False"),
+    Requirement(
+        features=_COMPRESSION,
+        flag="compresses",
+        value=True,
+        otherwise="does not average gradients over that axis (a codec under wire may apply)",
+    ),
+    Requirement(features=("evaluation.of",), flag="differs", value=True, otherwise="trains one shared model"),
+    Requirement(
+        features=("modes",),
+        flag="differs",
+        value=False,
+        otherwise="synchronizes parameters, but not the state from which those for evaluation follow",
+    ),
+    Requirement(features=("wire.outer",), flag="sends_changes", value=True, otherwise="sends no parameter changes"),
+    Requirement(
+        features=("stages", "tensor", "experts"),
+        flag="supports_stages",
+        value=True,
+        otherwise="needs the whole model on each replica",
+    ),
+    Requirement(
+        features=("lockstep",), flag="uniform", value=True, otherwise="makes different requests on different workers"
+    ),
+    Requirement(
+        features=("stacked", "overlap", "compute.profile"),
+        flag="timeless",
+        value=True,
+        otherwise="depends on the order in which messages arrive",
+    ),
+    Requirement(
+        features=("checkpoint.every",),
+        flag="resumable",
+        value=True,
+        otherwise="cannot be checkpointed, because it sets resumable or lockstep to False",
+    ),
 )
 #: Features that no schedule supports together, and why. The advice is to give up the first.
 EXCLUSIONS: dict[tuple[str, ...], str] = {
@@ -156,6 +222,7 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("tensor", "unsliced_optimizer"): "only elementwise optimizers, Muon, NorMuon, Dion and Orth-Dion update slices",
     ("sliced_outer",): "the update of schedule.outer needs whole matrices, and a worker has only slices",
 }
+_COMMON_SCHEDULES = ("every_step", "diloco")
 #: Settings that must be null once a key changes.
 _DEPENDENTS = {
     "mesh.workers": ("mesh.replicas", "mesh.shards", "mesh.stages", "mesh.tensor"),
@@ -169,9 +236,9 @@ def list_unsupported(schedule: Schedule, declared: bool = True) -> Conflicts:
     reasons = {name: f"does not list {name!r} in `trains`" for name in sorted(TRAINING_FEATURES)}
     if schedule.differs or schedule.server_replicas:
         reasons["gradient_sync"] = "does not all-reduce gradients over replicas in the backward pass"
-    for flag, needed, names, reason in REQUIREMENTS:
-        if bool(getattr(schedule, flag)) != needed:
-            reasons |= dict.fromkeys(names.split(), reason)
+    for requirement in REQUIREMENTS:
+        if bool(getattr(schedule, requirement.flag)) != requirement.value:
+            reasons |= dict.fromkeys(requirement.features, requirement.otherwise)
     own = schedule.list_conflicts()
     for name in own.keys() - FEATURES.keys():
         raise InputError(f"conflicts: got {name!r}; expected one of {', '.join(FEATURES)}.{suggest(name, FEATURES)}")
@@ -204,7 +271,7 @@ def check_combinations(scenario: Any, job: Job | None = None) -> None:
 def _find_uses(name: str, scenario: Any, job: Job | None) -> Iterator[tuple[str, str, str]]:
     """Yield each key that asks for a feature, its value for a message, and the ``KEY=VALUE`` that gives it up."""
     feature = FEATURES[name]
-    for key in feature.keys.split():
+    for key in feature.keys:
         value, default = read_setting(scenario, key)
         if value is None or not (feature.when(value, scenario) if feature.when else value != default):
             continue
@@ -236,7 +303,10 @@ def _add_dependents(remedy: str, scenario: Any) -> str:
 
 def _suggest_schedule(key: str, scenario: Any, job: Job | None) -> str:
     """Return ``schedule=NAME`` for a common schedule that supports all of the scenario's features, if there is one."""
-    for schedule in () if key.startswith("schedule.") else (EveryStep(), DiLoCo()):
+    if key.startswith("schedule."):
+        return ""
+    for common in _COMMON_SCHEDULES:
+        schedule = schedules.get(common)(name=common)
         other = scenario.model_copy(update={"schedule": schedule})
         if not any(any(_find_uses(name, other, job)) for name in list_unsupported(schedule)):
             return f"schedule={schedule.name}"

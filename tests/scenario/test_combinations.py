@@ -152,7 +152,7 @@ def check_rejection(base, changes, feature):
     with pytest.raises(InputError) as caught:
         prepare(base, changes)
     message = str(caught.value)
-    assert message.partition(": got ")[0] in FEATURES[feature].keys.split()
+    assert message.partition(": got ")[0] in FEATURES[feature].keys
     for option in message.partition("; expected ")[2].split(", or "):
         advice = parse_set(option.split(" and "))
         kept = {key: x for key, x in changes.items() if key.partition(".")[0] not in advice}
