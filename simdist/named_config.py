@@ -148,9 +148,8 @@ class ComponentKind:
     def name(self, instance: Settings) -> str:
         """Return the registered name or the import path of an instance's class."""
         cls = type(instance)
-        for name, registered in self.load_registry().items():
-            if registered is cls:
-                return name
+        if name := self.load_registry()._find_name(cls):
+            return name
         path = get_import_path(cls)
         if "<locals>" in path:
             raise InputError(

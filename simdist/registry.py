@@ -187,13 +187,18 @@ class Registry(Generic[T]):
         self.kind = kind
         self._entries: dict[str, T] = {}
         self._contributed = METHODS.get(kind, {})
+        self._declared: dict[str, str] = {}
+
+    def _declare(self, paths: Mapping[str, str]) -> None:
+        """List built-in entries by their import paths, so that a run imports only those that it uses."""
+        self._declared.update(paths)
 
     def register(self, name: str) -> Callable[[EntryT], EntryT]:
         """Return a decorator that registers an object under ``name``."""
 
         # A separate type variable preserves the decorated class's own type, and so its fields, for type checkers.
         def add(entry: EntryT) -> EntryT:
-            if name in self._entries:
+            if name in self._entries or (name in self._declared and self._declared[name] != get_import_path(entry)):
                 raise AssertionError(f"two {self.kind}s are registered as {name!r}")
             self._entries[name] = cast(T, entry)
             return entry
@@ -201,10 +206,16 @@ class Registry(Generic[T]):
         return add
 
     def names(self) -> list[str]:
-        return list({**self._entries, **self._contributed})
+        return list({**self._declared, **self._entries, **self._contributed})
 
     def items(self) -> Iterator[tuple[str, T]]:
         return ((name, self.get(name)) for name in self.names())
+
+    def _find_name(self, entry: object) -> str | None:
+        """Return the name of a class, or None if it has none, without importing the other entries."""
+        path = f"{entry.__module__}:{getattr(entry, '__qualname__', '')}"
+        names = [*self._entries, *(name for name, known in self._contributed.items() if known == path)]
+        return next((name for name in names if self.get(name) is entry), None)
 
     def get(self, name: str) -> T:
         """Return the entry for a name, importing ``module:Name`` or ``file.py:Name`` if the code is trusted.
@@ -216,8 +227,8 @@ class Registry(Generic[T]):
             raise InputError(f"got {name!r} as {self.kind}; expected one of {', '.join(self.names())}")
         if name in self._entries:
             return self._entries[name]
-        if name in self._contributed:
-            return self._import(self._contributed[name])
+        if path := self._declared.get(name) or self._contributed.get(name):
+            return self._import(path)
         if ":" in name:
             return self._import(name)
         if path := find_entry_point(self.kind, name):

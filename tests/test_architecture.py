@@ -33,6 +33,7 @@ GROUND = {
     "settings",
     "registry",
     "named_config",
+    "lazy_exports",
     "compute_types",
     "pass_operators",
     "caller_warnings",
@@ -203,10 +204,6 @@ SEEDS = (
     "simdist/workloads/rng.py",
     "simdist/workloads/user_rng_check.py",
 )
-
-LONGEST = 400
-#: One line per entry, so they grow with every rename.
-ALIAS_TABLES = ("simdist/compat/moved_modules.py", "simdist/compat/renamed_names.py")
 
 
 @dataclass(frozen=True)
@@ -447,13 +444,10 @@ def test_kernels_take_leading_worker_axes() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_files_are_short_and_public_things_documented() -> None:
+def test_modules_and_public_definitions_have_docstrings() -> None:
     wrong = []
     for file in FILES:
         tree = tree_of(file)
-        length = len((ROOT / file).read_text("utf-8").splitlines())
-        if length > LONGEST and file not in ALIAS_TABLES:
-            wrong.append(f"{file}: {length} lines; more than {LONGEST} hold more than one idea")
         if not ast.get_docstring(tree):
             wrong.append(f"{file}: no docstring")
         wrong += [

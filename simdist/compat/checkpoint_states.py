@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from simdist.aggregation.powersgd import PowerSGD
+from simdist import aggregation
 from simdist.compat.checkpoint_layouts import list_saved_stacks
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
@@ -114,7 +114,7 @@ class _StateMigration:
 
     def _upgrade_compression(self, key: str, state: Any, initial: Any) -> Any:
         method = getattr(self._job.compressions, key.partition("/")[0])
-        if not (isinstance(method, PowerSGD) and method.alternate):
+        if not (isinstance(method, aggregation.PowerSGD) and method.alternate):
             return state
         if state["step"] <= method.start:
             return {**initial, "step": state["step"]}

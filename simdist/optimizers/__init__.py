@@ -1,30 +1,38 @@
-"""Optimizers. To register a new one, add its module to this package and import it here."""
+"""Optimizers.
 
-from simdist.optimizers.ada_orth_dion import AdaOrthDion
-from simdist.optimizers.adadion import AdaDionV1, AdaDionV2
-from simdist.optimizers.adadion_v3 import AdaDionV3
-from simdist.optimizers.adamw import AdamW
+To add one, create a module in this package and list it below. It is imported when it is first used.
+"""
+
+from typing import TYPE_CHECKING
+
+from simdist.lazy_exports import export_lazily
 from simdist.optimizers.base import Closure, Decay, MeshShape, Rule, Stack, StepInputs, optimizers
-from simdist.optimizers.dion import Dion
-from simdist.optimizers.dion2 import Dion2
-from simdist.optimizers.dion3 import Dion3
-from simdist.optimizers.dog import DoG
-from simdist.optimizers.ef21_muon import EF21Muon
-from simdist.optimizers.frugal import Frugal
-from simdist.optimizers.grouped_adamw import GroupedAdamW
-from simdist.optimizers.lion import Lion
-from simdist.optimizers.muon import Muon
-from simdist.optimizers.muon_bp import MuonBP
-from simdist.optimizers.nadam import NAdam
-from simdist.optimizers.normuon import NorMuon
-from simdist.optimizers.numuon import NuMuon
-from simdist.optimizers.onebit_adam import OneBitAdam
-from simdist.optimizers.orth_dion import OrthDion
 from simdist.optimizers.param_groups import Assignment, stacks
-from simdist.optimizers.sam import SAM
-from simdist.optimizers.sgd import SGD
-from simdist.optimizers.signum import Signum
-from simdist.optimizers.swan import SWAN
+
+if TYPE_CHECKING:
+    from simdist.optimizers.ada_orth_dion import AdaOrthDion
+    from simdist.optimizers.adadion import AdaDionV1, AdaDionV2
+    from simdist.optimizers.adadion_v3 import AdaDionV3
+    from simdist.optimizers.adamw import AdamW
+    from simdist.optimizers.dion import Dion
+    from simdist.optimizers.dion2 import Dion2
+    from simdist.optimizers.dion3 import Dion3
+    from simdist.optimizers.dog import DoG
+    from simdist.optimizers.ef21_muon import EF21Muon
+    from simdist.optimizers.frugal import Frugal
+    from simdist.optimizers.grouped_adamw import GroupedAdamW
+    from simdist.optimizers.lion import Lion
+    from simdist.optimizers.muon import Muon
+    from simdist.optimizers.muon_bp import MuonBP
+    from simdist.optimizers.nadam import NAdam
+    from simdist.optimizers.normuon import NorMuon
+    from simdist.optimizers.numuon import NuMuon
+    from simdist.optimizers.onebit_adam import OneBitAdam
+    from simdist.optimizers.orth_dion import OrthDion
+    from simdist.optimizers.sam import SAM
+    from simdist.optimizers.sgd import SGD
+    from simdist.optimizers.signum import Signum
+    from simdist.optimizers.swan import SWAN
 
 __all__ = [
     "SAM",
@@ -61,3 +69,33 @@ __all__ = [
     "optimizers",
     "stacks",
 ]
+
+_METHODS = {
+    "adamw": "simdist.optimizers.adamw:AdamW",
+    "ada_orth_dion": "simdist.optimizers.ada_orth_dion:AdaOrthDion",
+    "adadion_v1": "simdist.optimizers.adadion:AdaDionV1",
+    "adadion_v2": "simdist.optimizers.adadion:AdaDionV2",
+    "adadion_v3": "simdist.optimizers.adadion_v3:AdaDionV3",
+    "dion": "simdist.optimizers.dion:Dion",
+    "dion2": "simdist.optimizers.dion2:Dion2",
+    "dion3": "simdist.optimizers.dion3:Dion3",
+    "dog": "simdist.optimizers.dog:DoG",
+    "muon": "simdist.optimizers.muon:Muon",
+    "ef21_muon": "simdist.optimizers.ef21_muon:EF21Muon",
+    "frugal": "simdist.optimizers.frugal:Frugal",
+    "grouped_adamw": "simdist.optimizers.grouped_adamw:GroupedAdamW",
+    "lion": "simdist.optimizers.lion:Lion",
+    "muon_bp": "simdist.optimizers.muon_bp:MuonBP",
+    "nadam": "simdist.optimizers.nadam:NAdam",
+    "normuon": "simdist.optimizers.normuon:NorMuon",
+    "numuon": "simdist.optimizers.numuon:NuMuon",
+    "onebit_adam": "simdist.optimizers.onebit_adam:OneBitAdam",
+    "orth_dion": "simdist.optimizers.orth_dion:OrthDion",
+    "sam": "simdist.optimizers.sam:SAM",
+    "sgd": "simdist.optimizers.sgd:SGD",
+    "signum": "simdist.optimizers.signum:Signum",
+    "swan": "simdist.optimizers.swan:SWAN",
+}
+
+optimizers._declare(_METHODS)
+export_lazily(__name__, _METHODS.values())

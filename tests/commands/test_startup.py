@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import importlib
 import json
+import pkgutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from simdist.aggregation import compressions
+from simdist.optimizers import optimizers
+from simdist.registry import get_import_path
+from simdist.schedules import schedules
 
 #: libraries that a one-step run on one machine has no use for; pandas is loaded by pyarrow wherever it is installed
 HEAVY = {
@@ -68,7 +75,21 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     every = loaded(("run", str(folder / "short.yaml"), "--out", run, "--quiet"), retime)
     assert not every & HEAVY
     assert "networkx" in every, "this looks at the right process"
+    methods = [pair for registry in (optimizers, schedules, compressions) for pair in registry.items()]
+    imported = {name for name, method in methods if method.__module__ in every}
+    assert imported == {"adamw", "sgd", "every_step", "median", "trimmed_mean", "mean_around_median"}
     every = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"))
     assert "torch" not in every, "these train nothing"
     every = loaded(retime)
     assert not every & {"pandas", "pyarrow.compute"}
+
+
+@pytest.mark.parametrize("registry", [optimizers, schedules, compressions], ids=lambda registry: registry.kind)
+def test_every_method_module_is_listed_in_its_package(registry):
+    name = next(iter(registry._declared.values())).split(".")[1]
+    package = importlib.import_module(f"simdist.{name}")
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
+    paths = {key: get_import_path(method) for key, method in registry._entries.items()}
+    assert {key: path for key, path in paths.items() if path.startswith("simdist.")} == registry._declared
+    assert all(hasattr(package, exported) for exported in package.__all__)
