@@ -132,7 +132,8 @@ class Ledger:
 
     @staticmethod
     def make_send_entry(op: SendOp, sender: int = 0) -> LedgerEntry:
-        sent, ends = op.payload_bytes, (sender, op.to)
+        sent = op.payload_bytes
+        ends = (sender, op.to)
         return LedgerEntry("send", op.purpose, op.tensor, "", 2, 1, sent, float(sent), sent, op.codec, "direct", ends)
 
     def _step_entries(self, ops: StepOps) -> tuple[LedgerEntry, ...]:

@@ -31,8 +31,10 @@ from simdist.errors import ProgramError
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
 
-#: Bytes to which torch aligns new CPU tensors, and from which a copy leaves the cache.
-_ALIGNMENT, _LARGE_BYTES = 64, 2**21
+#: Bytes to which torch aligns new CPU tensors.
+_ALIGNMENT = 64
+#: Bytes from which a copy leaves the cache.
+_LARGE_BYTES = 2**21
 
 
 class BlockGroup:

@@ -29,7 +29,9 @@ class FlatParts:
     """Vectors that stand for their concatenation in an all-gather, which then returns every rank's vectors."""
 
     def __init__(self, parts: Sequence[Tensor]) -> None:
-        self.parts, self.dtype, self.shape = parts, parts[0].dtype, torch.Size([sum(map(len, parts))])
+        self.parts = parts
+        self.dtype = parts[0].dtype
+        self.shape = torch.Size([sum(map(len, parts))])
 
 
 @dataclass(eq=False)
@@ -82,7 +84,8 @@ class BlockMemory:
     """
 
     def __init__(self, mesh: MeshShape, coder_for: Callable[[Any], RequestCodec]) -> None:
-        self._mesh, self._coder_for = mesh, coder_for
+        self._mesh = mesh
+        self._coder_for = coder_for
         self._sums: dict[Hashable, RunningSum] = {}
         self._results: dict[int, tuple[Tensor, Any]] = {}
 
@@ -106,8 +109,10 @@ class BlockMemory:
 
     def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
         """Return the sum to which a worker's input is added first, if it exists and the codec changes nothing."""
-        group, codec = self._mesh.group(request.axis.name, worker), self._coder_for(request).codec
-        total, rank = self._sums.get((key, group)), group.index(worker)
+        group = self._mesh.group(request.axis.name, worker)
+        codec = self._coder_for(request).codec
+        total = self._sums.get((key, group))
+        rank = group.index(worker)
         if total is None or not (_only_casts(codec) and codec.dtype == total.dtype):
             return None
         return total.subtrees.get((_list_subtrees(rank, len(group))[-2][0], rank))

@@ -48,7 +48,8 @@ class SavedBlock:
 
     def to_bytes(self) -> bytes:
         file = io.BytesIO()
-        first, end = self.workers.start, self.workers.stop
+        first = self.workers.start
+        end = self.workers.stop
         torch.save({"workers": [first, end], "form": self.form, "states": self.states}, file)
         return file.getvalue()
 
@@ -121,7 +122,8 @@ def select_saved_states(
     saved = [SavedBlock.from_bytes(data, device) for data in blocks]
     other = next((block for block in saved if block.form != form), None)
     if other is not None:
-        written, current = _describe_form(other.form), _describe_form(form)
+        written = _describe_form(other.form)
+        current = _describe_form(form)
         raise InputError(
             f"the checkpoint was written by {written}; expected the same kind of engine to resume it, got {current}"
         )

@@ -80,7 +80,8 @@ def coding_op(cost: CodingCost | None, purpose: str, tensor: str, codec: str) ->
 
 def send_op(request: Send, codec: Codec | None, payload: int) -> SendOp:
     """Return the timing record of a point-to-point send of ``payload`` bytes. ``codec`` is None if it is unencoded."""
-    label, x = request.label, request.tensor
+    label = request.label
+    x = request.tensor
     codec_label = label.encoding or (codec.label if codec else "none")
     costs: tuple[CodingCost | None, CodingCost | None] = label.encode, label.decode
     if codec is not None and label.wire != "packed":

@@ -45,8 +45,10 @@ class MetaGradients:
     """Placeholder gradients with the shapes of the parameters, created without running backward."""
 
     def __init__(self, gradients: Params, buffers: Params, tells: int, device: torch.device = META) -> None:
-        self._gradients, self._tells = gradients, tells
-        self._buffers, self._device = buffers, device
+        self._gradients = gradients
+        self._tells = tells
+        self._buffers = buffers
+        self._device = device
 
     def packed(self, pack: PackFn, use: UsageHint = None) -> Tensor:
         return pack(self._gradients)
@@ -178,7 +180,8 @@ def collective_output_shape(request: Collective) -> tuple[int, ...]:
     Raises:
         ProgramError: If a dimension to be split is not divisible by the group size.
     """
-    shape, size = list(request.tensor.shape), request.axis.size
+    shape = list(request.tensor.shape)
+    size = request.axis.size
     if isinstance(request, AllGather):
         shape[request.dim] *= size
     elif isinstance(request, ReduceScatter):

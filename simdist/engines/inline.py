@@ -101,7 +101,8 @@ class InlineOps(SingleWorkerOps):
 
     def renumber(self, index: int, count: int) -> InlineOps:
         ops = self.split_evaluation(index, count)
-        ops.index, ops.count = index, count
+        ops.index = index
+        ops.count = count
         return ops
 
     def alone(self) -> InlineOps:
@@ -115,7 +116,8 @@ def inline_worker(mesh: MeshShape, index: int, seed: int, memory: BlockMemory | 
     """Create the :class:`Worker` handle for worker ``index``."""
 
     def axis(name: str) -> Axis:
-        size, rank = mesh.size(name), mesh.place(name, index)
+        size = mesh.size(name)
+        rank = mesh.place(name, index)
         return Axis(name, size, rank, lambda x, dim: select_chunk(x, dim, rank, size))
 
     axes = Mesh(axis("replicas"), axis("shards"), axis("workers"))

@@ -233,7 +233,8 @@ class LockstepBlock:
             )
         self.resolver.finish()
         self.states = [state for state, _ in results]
-        self.completed, self._donation = step, Donation()
+        self.completed = step
+        self._donation = Donation()
         report = {key: to_python_scalar(value) for key, value in results[0][1].items()}
         observations = [{k: to_python_scalar(v) for k, v in row.items()} for row in self.workers[0].observations]
         return StepOutcome(step, ops, report, observations)
@@ -266,7 +267,8 @@ class LockstepBlock:
         except ProgramError as error:
             raise InputError(f"the checkpoint does not fit this program: {error}") from error
         # Restored workers may share tensors, until a step has given each its own.
-        self.completed, self._donation = step, None
+        self.completed = step
+        self._donation = None
 
     @property
     def _form(self) -> StateForm:
@@ -293,7 +295,8 @@ class LockstepBlock:
         try:
             self.resolver.wave = 0
             while True:
-                waves, results = [], []
+                waves = []
+                results = []
                 for program, answer in zip(programs, answers, strict=True):
                     try:
                         waves.append(program.send(answer))

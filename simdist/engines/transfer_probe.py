@@ -69,7 +69,9 @@ class TransferProbe:
     def __init__(
         self, program: Program, steps: Sequence[int], total_steps: int, step_kind: Callable[[int], Hashable] | None
     ) -> None:
-        self._program, self._steps, self._total_steps = program, steps, total_steps
+        self._program = program
+        self._steps = steps
+        self._total_steps = total_steps
         self._mode = MetaRandomMode()
         self._shared = None
         if step_kind is not None:

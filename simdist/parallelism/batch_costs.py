@@ -22,7 +22,10 @@ class BatchCosts:
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
-        self._task, self._accumulate, self._shards, self._lockstep = task, accumulate, shards, lockstep
+        self._task = task
+        self._accumulate = accumulate
+        self._shards = shards
+        self._lockstep = lockstep
         self._slowest: dict[tuple[int, int, int | None], list[CostScales]] = {}
 
     def select(self, worker: Worker, step: int, micro: int, data_shard: int | None = None) -> CostScales:
@@ -38,7 +41,8 @@ class BatchCosts:
 
     def measure_worker(self, index: int, step: int, micro: int, data_shard: int | None = None) -> CostScales:
         """Return the scales of one micro-batch of the worker ``index``."""
-        task, count = self._task, self._accumulate
+        task = self._task
+        count = self._accumulate
         if task.scale_costs is None:
             return {}
         return task.scale_costs(task.worker_batch(index * count + micro, count, step, data_shard))

@@ -49,7 +49,8 @@ async def broadcast_modified_params(
     worker: Worker, pieces: tuple[Piece, ...], local: Values, before: Values, after: Values
 ) -> Values:
     """Return the ``local`` shards of ``pieces`` with worker 0's changes from the full ``before`` to ``after``."""
-    shards, mesh = {}, worker.mesh.measuring()
+    shards = {}
+    mesh = worker.mesh.measuring()
     for piece in pieces:
         current = await mesh.shards.broadcast(await mesh.replicas.broadcast(after[piece.name], 0), 0)
         rows = [

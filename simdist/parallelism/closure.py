@@ -69,7 +69,11 @@ class StepClosure:
         losses: Sequence[Any],
         rerun: Callable[[GradientTransform], Awaitable[Values]],
     ) -> None:
-        self._job, self._layout, self._worker, self._like, self._rerun = job, layout, worker, params[0], rerun
+        self._job = job
+        self._layout = layout
+        self._worker = worker
+        self._like = params[0]
+        self._rerun = rerun
         total = torch.stack([worker.ops.realize(loss) for loss in losses]).sum(0)
         self._loss = total[..., :1] if job.told else total[..., None]
 
@@ -82,7 +86,9 @@ class StepClosure:
     async def multiply_hessian(
         self, make: Callable[[str, tuple[int, ...]], Tensor]
     ) -> dict[Stack, tuple[Tensor, Tensor]]:
-        task, layout, like = self._job.task, self._layout, self._like
+        task = self._job.task
+        layout = self._layout
+        like = self._like
         vector = {
             param.name: make(param.name, param.shape).to(like) if param.moves else like.new_zeros(param.shape)
             for unit in task.units

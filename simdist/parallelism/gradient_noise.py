@@ -47,11 +47,13 @@ async def measure_gradient_noise(
         parallel: Also measure the variance along the mean gradient. That repeats all but the last micro-batch, because
             keeping their gradients until the mean is known would take one copy of the model each.
     """
-    job, local = replica.job, replica.local(state, state.params)
+    job = replica.job
+    local = replica.local(state, state.params)
     if job.mesh.workers * job.accumulate == 1:
         # A variance needs two gradients, so draw a second micro-batch that training does not use.
         job = replace(job, accumulate=2)
-    testing, last = worker.labelled(PURPOSE, "grads", "statistics"), job.accumulate - 1
+    testing = worker.labelled(PURPOSE, "grads", "statistics")
+    last = job.accumulate - 1
     full: Values = {}
     for unit in replica.layout.units:
         full |= await replica.layout.gather(unit, local, worker.labelled(PURPOSE, unit.name, "params"))
@@ -73,7 +75,8 @@ async def measure_gradient_noise(
     squares = _dot(gradient, gradient)
     for micro in range(1, job.accumulate):
         gradient = await compute_gradient(micro)
-        total, squares = total + gradient, squares + _dot(gradient, gradient)
+        total = total + gradient
+        squares = squares + _dot(gradient, gradient)
     mean = await testing.mesh.workers.mean(total / job.accumulate)
     signal = _dot(mean, mean)
     # Each sum has one term per micro-batch, centered on its mean over all workers.
@@ -94,7 +97,8 @@ def _dot(x: Tensor, y: Tensor) -> Tensor:
 
 async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -> None:
     """Simulate the time of one micro-batch's forward and backward passes, and of the sums over its gradient."""
-    job, passes = replica.job, replica.layout.passes
+    job = replica.job
+    passes = replica.layout.passes
     forward = [segment.scale(scales) for segment in passes.forward]
     flops = sum(segment.forward_flops for segment in forward)
     operators = [segment.forward_operators for segment in forward]

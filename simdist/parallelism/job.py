@@ -222,7 +222,8 @@ class Job:
 
         The batches come from ``data_shard``, by default from the worker's own data.
         """
-        task, count = self.task, self.accumulate
+        task = self.task
+        count = self.accumulate
 
         def batches(worker: int) -> list[MicroBatch]:
             slots = (worker * count + micro for micro in micros)

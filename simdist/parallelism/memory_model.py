@@ -154,9 +154,14 @@ class MemoryTracker:
         reduces_last: bool = True,
         update: float = 0.0,
     ) -> None:
-        self._layout, self._footprints, self._widths = layout, footprints, widths
-        self._ahead, self._micros, self._reduces_last = ahead, micros, reduces_last
-        self._update, self._shards = update, layout.mesh.shards
+        self._layout = layout
+        self._footprints = footprints
+        self._widths = widths
+        self._ahead = ahead
+        self._micros = micros
+        self._reduces_last = reduces_last
+        self._update = update
+        self._shards = layout.mesh.shards
         self._has_gather_buffers = self._shards > 1 and not layout.keeps_params
         self._keeps_gradients = layout.keeps_params and layout.sharding == "optimizer"
         self._numels = {unit.name: _count_elements(unit, layout) for unit in layout.units}
@@ -169,7 +174,8 @@ class MemoryTracker:
         Args:
             skips_repeats: Whether to leave out the micro-batches that repeat an earlier one's values, except the last.
         """
-        now, layout = self._now, self._layout
+        now = self._now
+        layout = self._layout
         trained = sum(self._grad_numel(unit) for unit in layout.units)
         if self._shards == 1 and layout.mesh.replicas > 1:
             now.ddp = trained * self._widths.own  # DDP's gradient buckets
@@ -192,7 +198,8 @@ class MemoryTracker:
         return self._moments
 
     def _run(self, passes: Sequence[SegmentPass], micro: int, forward: bool, reduces: bool = True) -> None:
-        now, gathers = self._now, [unit for segment in passes for unit in segment.gathers]
+        now = self._now
+        gathers = [unit for segment in passes for unit in segment.gathers]
         for segment in passes:
             for unit in segment.gathers:
                 self._gather(unit)
@@ -240,7 +247,8 @@ class MemoryTracker:
 
     def _complete(self, unit: UnitLayout, micro: int, gather_buffers: float, reduces: bool) -> None:
         """Reduce a unit's finished gradients, or accumulate them until the last micro-batch."""
-        now, numel = self._now, self._grad_numel(unit)
+        now = self._now
+        numel = self._grad_numel(unit)
         if self._shards == 1:
             now.raw.pop(unit.name, None)
             now.ddp += numel * self._widths.own if micro == 0 else 0.0
@@ -268,7 +276,8 @@ class MemoryTracker:
         self, what: str, unit: str, micro: int, stretch: int | None, gather_buffers: float = 0.0, working: float = 0.0
     ) -> None:
         now = self._now
-        whole, raw = sum(now.whole.values()), sum(now.raw.values()) + now.buffer + now.waiting + now.ddp
+        whole = sum(now.whole.values())
+        raw = sum(now.raw.values()) + now.buffer + now.waiting + now.ddp
         self._moments.append(
             MemorySnapshot(
                 what, unit, micro, stretch, whole, gather_buffers, raw, now.reduced, now.activations, working

@@ -83,7 +83,8 @@ class Outer:
 
     async def update(self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0) -> OuterLoopState:
         """Step the outer optimizer with ``mean`` as the gradient and its learning rate times ``scale``."""
-        assignments, grads = self.layout.assignments, self.layout.stack(mean)
+        assignments = self.layout.assignments
+        grads = self.layout.stack(mean)
         states = await prepare_updates(assignments, state.anchor, grads, state.outer, worker)
         updates = [
             apply_update(a, x, grad, rule, scale * a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))

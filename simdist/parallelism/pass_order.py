@@ -143,7 +143,8 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
         positions.setdefault(unit.name, []).append(position)
     extra_prefetch: tuple[UnitLayout, ...] = ()
     for index, following in zip(backward_order, (*backward_order[1:], None), strict=False):
-        segment, unit = stretches[index], by_name[stretches[index].unit]
+        segment = stretches[index]
+        unit = by_name[stretches[index].unit]
         gathers = (*extra_prefetch, *(gathered(unit) if segment.ends else ()))
         backward.append(of(index, gathers, False)._replace(completes=index == first[unit.name]))
         extra_prefetch = ()

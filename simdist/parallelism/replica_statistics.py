@@ -15,7 +15,8 @@ from simdist.program.offers import uniform
 
 async def average_buffers(worker: Worker, buffers: Values, robust: bool = False) -> Values:
     """Return the mean over replicas of shard 0's buffers, or the median if ``robust``. Integers come from replica 0."""
-    mesh, lead = worker.mesh.measuring(), worker.ops.alike(torch.zeros(())).ndim
+    mesh = worker.mesh.measuring()
+    lead = worker.ops.alike(torch.zeros(())).ndim
     averaged = {}
     for name, x in buffers.items():
         if robust and x.is_floating_point() and x.numel():
@@ -54,7 +55,8 @@ async def measure_replica_drift(worker: Worker, shards: Sequence[Tensor]) -> Ten
     """
     mesh = worker.mesh.measuring()
     lead = worker.ops.alike(torch.zeros(())).ndim
-    deviations, squares = [], []
+    deviations = []
+    squares = []
     for shard in shards:
         x = shard.flatten(lead).to(torch.promote_types(shard.dtype, torch.float32))
         mean = await mesh.replicas.mean(x)
@@ -62,6 +64,7 @@ async def measure_replica_drift(worker: Worker, shards: Sequence[Tensor]) -> Ten
         squares.append(torch.linalg.vector_norm(mean, dim=-1).double().square())
     deviation = await mesh.shards.sum(await mesh.replicas.mean(sum(deviations[1:], deviations[0])))
     square = await mesh.shards.sum(sum(squares[1:], squares[0]))
-    deviation, square = await mesh.stages.sum(deviation), await mesh.stages.sum(square)
+    deviation = await mesh.stages.sum(deviation)
+    square = await mesh.stages.sum(square)
     drift: Tensor = torch.where(deviation > 0, deviation / square, 0.0).sqrt()
     return drift

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 #: A parameter leaves dimension 0 only if that is more than this many times as large with padding as another dimension.
 MIN_GAIN = 1.1
 #: Padding is reported from these ratios of padded to real elements: if another dimension would avoid it, and otherwise.
-AVOIDABLE_RATIO, UNAVOIDABLE_RATIO = 1.25, 2.0
+AVOIDABLE_RATIO = 1.25
+UNAVOIDABLE_RATIO = 2.0
 
 
 def count_padded(shape: Sequence[int], dim: int, shards: int) -> int:
@@ -55,7 +56,9 @@ def select_shard_dims(job: Job, only_experts: bool = False) -> dict[str, int]:
 
 def describe_padding(job: Job) -> Iterator[str]:
     """Yield a note if padding is a large part of the parameter and gradient bytes."""
-    params, shards, best_dims = _list_params(job), job.mesh.shards, select_shard_dims(job)
+    params = _list_params(job)
+    shards = job.mesh.shards
+    best_dims = select_shard_dims(job)
     if not (real := sum(map(_count_real, params))):
         return
     padding = Counter[tuple[str, tuple[int, ...]]]()

@@ -37,12 +37,14 @@ async def recompute_norm_statistics(job: Job, worker: Worker, params: Values, bu
     """
     if job.swa is None or not job.swa.norm_batches or not buffers or any(x.is_meta for x in params.values()):
         return {}
-    task, steps = job.task, range(1, job.swa.norm_batches + 1)
+    task = job.task
+    steps = range(1, job.swa.norm_batches + 1)
     model = worker.ops.plain(params), worker.ops.plain(buffers)
     names: list[str] = []
 
     def measure(index: int) -> Tensor:
-        rows, data = [], task.data_shards
+        rows = []
+        data = task.data_shards
         holders = [index] if data is None or index in data.workers else data.workers  # a server has no data shard
         for micro in (job.objective(step).batches(holder)[0] for holder in holders for step in steps):
             with torch.no_grad(), task.around(micro.draw):
@@ -64,10 +66,12 @@ class NormRecomputingProgram(ProgramWrapper):
     """Wrapper that gives the final model of any program the batch norm statistics of its averaged parameters."""
 
     def __init__(self, program: Program, job: Job) -> None:
-        self._program, self._job = program, job
+        self._program = program
+        self._job = job
 
     async def parameters(self, worker: Worker, state: Any) -> dict[str, Tensor] | None:
-        job, model = self._job, await self._program.parameters(worker, state)
+        job = self._job
+        model = await self._program.parameters(worker, state)
         if model is None:
             return None
         params = {p.name: job.precision.computing(model[p.name]) for unit in job.task.units for p in unit.params}

@@ -32,7 +32,8 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
             waiting.pop(i, None)
             results[i] = stop.value
 
-    started, limit = 0, len(programs) if at_once is None else at_once
+    started = 0
+    limit = len(programs) if at_once is None else at_once
     try:
         while True:
             while started < len(programs) and len(waiting) < limit:
@@ -41,7 +42,8 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
             if not waiting:
                 break
             issued = dict(waiting) if at_once is None else _select_one_per_axis(waiting)
-            flat, offset = await issue_wave(tuple(request for wave in issued.values() for request in wave)), 0
+            flat = await issue_wave(tuple(request for wave in issued.values() for request in wave))
+            offset = 0
             for i, wave in issued.items():
                 del waiting[i]
                 advance(i, flat[offset : offset + len(wave)])

@@ -167,7 +167,9 @@ class Mesh:
 
     def among(self, replicas: Sequence[int]) -> Mesh:
         """Return the mesh of a subgroup (see :meth:`simdist.program.worker.Worker.among`)."""
-        own, worker, ranks = self.replicas.index, self.workers.index, sorted(map(int, replicas))
+        own = self.replicas.index
+        worker = self.workers.index
+        ranks = sorted(map(int, replicas))
         if len(ranks) == self.replicas.size and ranks == list(range(len(ranks))):
             return self
         if own is None or worker is None:
@@ -179,7 +181,8 @@ class Mesh:
             )
         parent = parse_axis(self.replicas.name)[1] or range(self.replicas.size)
         members = ",".join(str(parent[rank]) for rank in ranks)
-        shards, place = self.workers.size // self.replicas.size, ranks.index(own)
+        shards = self.workers.size // self.replicas.size
+        place = ranks.index(own)
 
         def restrict(axis: Axis, size: int, index: int) -> Axis:
             return Axis.from_rank(f"{parse_axis(axis.name)[0]}[{members}]", size, index, axis.label)

@@ -136,7 +136,8 @@ class MeshShape:
 
     def list_groups(self, axis: str) -> tuple[tuple[int, ...], ...]:
         """Return all process groups along ``axis``, in the order of their first workers."""
-        firsts, spanned = [0], AXES[parse_axis(axis)[0]]
+        firsts = [0]
+        spanned = AXES[parse_axis(axis)[0]]
         for name, (size, stride) in self._dims.items():
             if name not in spanned:
                 firsts = [first + rank * stride for first in firsts for rank in range(size)]

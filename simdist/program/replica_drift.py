@@ -38,14 +38,17 @@ async def measure_drift(
         dims: Number of trailing dimensions that the norm reduces.
     """
     assert 0 < dims <= x.ndim
-    mesh, local = worker.mesh.measuring(), x.double()
+    mesh = worker.mesh.measuring()
+    local = x.double()
     axis = mesh.replicas if over == "replicas" else mesh.workers
     inner = tuple(range(-dims, 0))
     mean = await axis.mean(local)
     deviation = await axis.mean((local - mean).square().sum(dim=inner))
     square = mean.square().sum(dim=inner)
     if over == "replicas":
-        deviation, square = await mesh.shards.sum(deviation), await mesh.shards.sum(square)
-    norm, rms_deviation = square.sqrt(), deviation.sqrt()
+        deviation = await mesh.shards.sum(deviation)
+        square = await mesh.shards.sum(square)
+    norm = square.sqrt()
+    rms_deviation = deviation.sqrt()
     drift = torch.where(rms_deviation > 0, rms_deviation / norm, torch.zeros_like(rms_deviation))
     return DriftStats(norm, drift)

@@ -150,7 +150,8 @@ def _from_plain(like: Any, plain: Any, path: str) -> Any:
 def _restore_items(like: dict[str, Any], plain: Any, path: str, item: str) -> dict[str, Any]:
     if not isinstance(plain, dict):
         raise ProgramError(f"{path}: got {_describe_type(plain)}; expected a dict of {', '.join(like) or 'nothing'}")
-    missing, unknown = [key for key in like if key not in plain], [key for key in plain if key not in like]
+    missing = [key for key in like if key not in plain]
+    unknown = [key for key in plain if key not in like]
     if missing or unknown:
         problems = [
             f"{item.format(path, key)} is {problem}"

@@ -17,7 +17,8 @@ Wire: TypeAlias = Literal[
 #: Purpose of diagnostic transfers (losses, norms), which are exact and cost no bytes or simulated time.
 DIAGNOSTIC = "diagnostic"
 #: Purposes of the operations that tensor and expert parallelism add to a forward and a backward pass.
-TENSOR_FORWARD, TENSOR_BACKWARD = "tensor_forward", "tensor_backward"
+TENSOR_FORWARD = "tensor_forward"
+TENSOR_BACKWARD = "tensor_backward"
 EXPERT_FORWARD = "expert_forward"
 EXPERT_BACKWARD = "expert_backward"
 #: The pass that waits for the operations of each of these purposes.

@@ -131,8 +131,10 @@ class Worker:
         nothing about pipelines can train it. The other stages are reached by ``mesh.stages`` and :meth:`across_stages`.
         """
         assert self.index is not None
-        peers, pipeline = shape.group("stage_workers", self.index), shape.group("stages", self.index)
-        index, count = shape.place("stage_workers", self.index), len(peers)
+        peers = shape.group("stage_workers", self.index)
+        pipeline = shape.group("stages", self.index)
+        index = shape.place("stage_workers", self.index)
+        count = len(peers)
         mesh = replace(
             self.mesh,
             workers=Axis.from_rank("stage_workers", count, index),

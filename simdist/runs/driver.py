@@ -28,8 +28,10 @@ T = TypeVar("T")
 
 #: Default for ``engine.retries``.
 DEFAULT_RETRIES = 3
-#: Bytes of parameters from which page faults take a large part of a step, and the copies of them at its peak.
-_LARGE_MODEL, _PEAK_COPIES = 2**26, 12
+#: Bytes of parameters from which page faults take a large part of a step.
+_LARGE_MODEL = 2**26
+#: Copies of the parameters at the peak of a step.
+_PEAK_COPIES = 12
 
 
 def complete_run(session: Session, ray_address: str | None) -> dict[str, Any]:
@@ -49,7 +51,8 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
         WorkersLost: if workers are lost more than ``engine.retries`` times.
         KeyboardInterrupt: if the run is interrupted, after its progress has been saved.
     """
-    scenario, recorder = session.scenario, session.recorder
+    scenario = session.scenario
+    recorder = session.recorder
     saver = RunCheckpointer(recorder.folder, scenario, session.log, session.publish)
     session.last_saved = lambda: saver.step
     interruption = DeferredInterrupt(session.log)

@@ -34,7 +34,8 @@ class ReplicaProgram(Program):
     ends_with_drift: ClassVar[bool] = False
 
     def __init__(self, job: Job, replica_job: Job | None = None) -> None:
-        self.job, self.replica = job, Replica(replica_job or job)
+        self.job = job
+        self.replica = Replica(replica_job or job)
 
     def get_trained(self, state: Any) -> WorkerState:
         """Return the replica's part of ``state``."""
@@ -84,7 +85,8 @@ class ReplicaProgram(Program):
                 then takes in the changed ones instead.
         """
         if before is not None:
-            trained, previous = self.get_trained(state), self.get_trained(before).averages
+            trained = self.get_trained(state)
+            previous = self.get_trained(before).averages
             state = _replace_trained(state, self.replica.update_average(worker, trained, previous, step))
         if self.job.evaluates(step) and (group := self._select_group(worker, step)) is not None:
             if self.ends_with_drift:
@@ -109,7 +111,8 @@ class ReplicaProgram(Program):
 
     @uniform
     async def _average_replicas(self, worker: Worker, trained: WorkerState) -> Values:
-        replicas, local = worker.mesh.measuring().replicas, self.replica.get_eval_shards(worker, trained)
+        replicas = worker.mesh.measuring().replicas
+        local = self.replica.get_eval_shards(worker, trained)
         skipped = () if self.averages_frozen else trained.still
         local |= {name: await replicas.mean(x) for name, x in local.items() if name not in skipped}
         return await self.replica.whole(worker, local) | await self.replica.combine_buffers(worker, trained.buffers)

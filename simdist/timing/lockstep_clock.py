@@ -75,7 +75,10 @@ class LockstepClock:
 
     def change_mesh(self, pricer: StepSimulator) -> None:
         """Time the following steps with ``pricer``, whose workers start together with no transfer in flight."""
-        self._pricer, self._start, self._lag, self._in_flight = pricer, self._now, None, ()
+        self._pricer = pricer
+        self._start = self._now
+        self._lag = None
+        self._in_flight = ()
         self._steady = None
 
     def predict_end(self, ops: StepOps) -> float:
@@ -94,10 +97,12 @@ class LockstepClock:
                 self._pricer.is_stationary and timing.lag_after == self._lag and timing.in_flight == self._in_flight
             )
             self._steady = (ops, timing) if repeats else None
-        start, before = self._start, self._now
+        start = self._start
+        before = self._now
         self._now = start + timing.duration
         self._start = start + timing.advance
-        self._lag, self._in_flight = timing.lag_after, timing.in_flight
+        self._lag = timing.lag_after
+        self._in_flight = timing.in_flight
         exposed = self._exposure.add_step(self._now - before, timing.compute_seconds)
         return StepTimes(start, self._now, timing.compute_seconds, exposed, timing.hidden_comm_seconds, timing)
 

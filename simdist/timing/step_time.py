@@ -256,7 +256,8 @@ class StepSimulator:
         clock: float,
         in_flight: tuple[InFlight, ...],
     ) -> StepTiming:
-        seconds, kernels = prepared.costs.scale_durations(slowness), prepared.costs.kernel_seconds
+        seconds = prepared.costs.scale_durations(slowness)
+        kernels = prepared.costs.kernel_seconds
         if in_flight or prepared.detached.transfers:
             simulate = self._replay if self._exact else self._run
             result = simulate_with_background(prepared.detached, seconds, lag, clock, in_flight, simulate)
@@ -309,11 +310,16 @@ def summarize_times(
     graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
     """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
-    begin_times, end_times, finish = times.begin, times.end, times.finish
+    begin_times = times.begin
+    end_times = times.end
+    finish = times.finish
     if all(map(is_uniform, (begin_times, end_times, earlier_begin, earlier_end))):  # one worker represents all
-        begin_times, end_times = begin_times[:, :1], end_times[:, :1]
-        earlier_begin, earlier_end = earlier_begin[:, :1], earlier_end[:, :1]
-    duration, advance = float(finish.max()), float(finish.min())
+        begin_times = begin_times[:, :1]
+        end_times = end_times[:, :1]
+        earlier_begin = earlier_begin[:, :1]
+        earlier_end = earlier_end[:, :1]
+    duration = float(finish.max())
+    advance = float(finish.min())
     computes = graph.computes
     communicates = graph.communicates
     busy = _busy_seconds(begin_times[computes], end_times[computes])
@@ -340,9 +346,11 @@ def summarize_times(
 def delay_workers(timing: StepTiming, delays: Floats) -> StepTiming:
     """Return the times of a step in which each worker does everything later by its entry of ``delays``."""
     finish = tuple((np.array(timing.finish) + delays).tolist())
-    duration, advance = max(finish), min(finish)
+    duration = max(finish)
+    advance = min(finish)
     lag = tuple(_round_lag(end - advance, duration) for end in finish)
-    begin, end = timing.begin + delays, timing.end + delays
+    begin = timing.begin + delays
+    end = timing.end + delays
     return replace(timing, duration=duration, finish=finish, advance=advance, lag_after=lag, begin=begin, end=end)
 
 
@@ -361,7 +369,8 @@ def _busy_seconds(begin: Floats, end: Floats) -> Floats:
 
 def _union_length(begin: Floats, end: Floats) -> Floats:
     order = np.argsort(begin, axis=0, kind="stable")
-    begin, end = np.take_along_axis(begin, order, 0), np.take_along_axis(end, order, 0)
+    begin = np.take_along_axis(begin, order, 0)
+    end = np.take_along_axis(end, order, 0)
     until = np.maximum.accumulate(end, axis=0)
     covered = np.vstack([np.full((1, begin.shape[1]), -np.inf), until[:-1]])
     busy: Floats = np.maximum(0.0, end - np.maximum(begin, covered)).sum(axis=0)

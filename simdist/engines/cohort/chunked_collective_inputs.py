@@ -35,7 +35,9 @@ class LazyValue:
         The first piece covers one index of the axis, and its size in bytes determines the length of later pieces.
         """
         results: list[T] = []
-        first, count, step = 0, max(x.shape[axis] for x in self.operands), 1
+        first = 0
+        count = max(x.shape[axis] for x in self.operands)
+        step = 1
         while first < count:
             length = min(step, count - first)
             operands = [x.narrow(axis, first, length) if x.shape[axis] > 1 else x for x in self.operands]

@@ -185,13 +185,17 @@ class WorkerGradients:
         for name, x in self._params.items():
             trainable = self.objective.requires_grad(name)
             if workers == range(self._mesh.workers) and x.shape[0] * x.shape[1] == len(workers):
-                value, dims[name] = x.flatten(0, 1).contiguous(), 0
+                value = x.flatten(0, 1).contiguous()
+                dims[name] = 0
             elif x.shape[0] * x.shape[1] > 1:
-                value, dims[name] = torch.stack([self._at(x, worker) for worker in workers]), 0
+                value = torch.stack([self._at(x, worker) for worker in workers])
+                dims[name] = 0
             elif trainable or stacked_loss is not None:
-                value, dims[name] = x[0].expand(len(workers), *x.shape[2:]), 0
+                value = x[0].expand(len(workers), *x.shape[2:])
+                dims[name] = 0
             else:
-                value, dims[name] = x[0, 0], None
+                value = x[0, 0]
+                dims[name] = None
             params[name] = value.detach().requires_grad_(trainable)
         leaves = {name: x for name, x in params.items() if x.requires_grad}
         batches = [self.objective.batches(worker) for worker in workers]
@@ -226,7 +230,8 @@ class WorkerGradients:
         with torch.no_grad():
             losses = [self._loss(params, self.objective.batches(worker)[number]).double() for worker in workers]
             joined_loss = self._loss(params, joined)
-        mean, got = torch.stack(losses).mean(), joined_loss.double()
+        mean = torch.stack(losses).mean()
+        got = joined_loss.double()
         # Covers rounding in sums of a few thousand terms, far below the effect of masking or reweighting.
         tolerance = {torch.float64: 1e-10, torch.float32: 3e-5}.get(joined_loss.dtype, 3e-2)
         if torch.isfinite(mean) and not torch.isclose(got, mean, rtol=tolerance, atol=tolerance):

@@ -45,9 +45,12 @@ class ReplicaAllReduce:
     def __init__(
         self, request: Reduce, x: Tensor, coder: RequestCodec, replicas: Sequence[range], me: int, shards: int
     ) -> None:
-        self._request, self._coder = request, coder
-        self._dtype, self._distinct_shards = x.dtype, x.shape[1]
-        local, size = replicas[me], request.axis.size
+        self._request = request
+        self._coder = coder
+        self._dtype = x.dtype
+        self._distinct_shards = x.shape[1]
+        local = replicas[me]
+        size = request.axis.size
         values, sent = coder.contribution(x, GroupRanks(local, 2, 0))
         # Another process may store one value where this one stores several, so messages always have the full shape.
         values = values.expand(len(local), shards, *values.shape[2:])

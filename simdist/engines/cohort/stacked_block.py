@@ -39,7 +39,8 @@ def block_submesh(mesh: MeshShape, block: range) -> MeshShape:
     Raises:
         InputError: If the block is neither a set of whole replicas nor part of a single replica.
     """
-    first, last = block[0], block[-1]
+    first = block[0]
+    last = block[-1]
     if first // mesh.shards == last // mesh.shards:
         return MeshShape(1, len(block))
     if first % mesh.shards == 0 and (last + 1) % mesh.shards == 0:
@@ -180,7 +181,9 @@ def make_block_cohort_worker(mesh: MeshShape, block: range, seed: int, chunk: in
         size = mesh.size(name)
         if name == "workers":
             return Axis(name, size, None, reject_share)
-        lead, first, local_size = LEADING_DIMS[name], mesh.place(name, block[0]), shape.size(name)
+        lead = LEADING_DIMS[name]
+        first = mesh.place(name, block[0])
+        local_size = shape.size(name)
 
         def take(x: Any, dim: int) -> Any:
             if x.shape[lead] == 1:

@@ -119,7 +119,8 @@ class EventDryRun:
 
     def _advance(self, runner: WorkerRunner) -> None:
         """Log and answer a worker's requests until it finishes or waits for a message that has not been sent."""
-        log, index = self.log, runner.index
+        log = self.log
+        index = runner.index
         while True:
             runner.worker.observations.clear()
             log.add_reports(index, runner.take_reports())

@@ -46,7 +46,8 @@ class GradientBatcher:
         for group in groups.values():
             size = self._sizes.chunk or self._choose_chunk_size(*group[0][1:])
             while group:
-                chunk, group[:size] = group[:size], []
+                chunk = group[:size]
+                group[:size] = []
                 yield from self._compute_chunk(chunk) if len(chunk) > 1 else [(chunk[0][0], None)]
 
     def _choose_chunk_size(self, call: GradientCall, micros: Sequence[MicroBatch]) -> int:

@@ -129,7 +129,8 @@ class EventLoop:
         while woken := advance_timeline(self._timeline, self._listener, None, bool(self.awake or self._batched)):
             self.awake |= _by_worker(woken)
         if not self.awake:
-            self.awake, self._batched = dict.fromkeys(self._batched, ()), []
+            self.awake = dict.fromkeys(self._batched, ())
+            self._batched = []
 
     def _replay_turns(self) -> dict[int, WorkerTurn]:
         """Return the next logged action of the ready workers. Those at the end of their log stay ready."""
@@ -145,7 +146,8 @@ class EventLoop:
 
     def _resume_workers(self) -> dict[int, WorkerTurn]:
         """Resume the ready workers, and log and return their next actions."""
-        turns, deliveries = {}, dict[int, Any]()
+        turns = {}
+        deliveries = dict[int, Any]()
         shared: dict[int, Any] = {}  # by id(result), since all ranks of a collective get the same delivery
         for worker, answers in self.awake.items():
             for answer in answers or ():

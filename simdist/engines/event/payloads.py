@@ -55,9 +55,11 @@ def nonblocking_error(worker: int) -> ProgramError:
 
 def encode_message(wiring: WireCodecs, request: Send, worker: int, number: int) -> tuple[SendOp, EncodedMessage]:
     """Return the descriptor and the payload of the ``number``-th message that ``worker`` sends."""
-    label, key = request.label, (worker, number)
+    label = request.label
+    key = (worker, number)
     # Copy, because the sender may continue immediately and modify its tensor in place.
-    codec, x = wiring.codec(label), request.tensor.detach().clone()
+    codec = wiring.codec(label)
+    x = request.tensor.detach().clone()
     payload = (x,) if codec is None else encode_messages(codec, x, 0, _noise(wiring, codec, *key))
     letter = EncodedMessage(payload, label.purpose, label.wire, x.shape, x.dtype, key, request.tag, request.note)
     return send_op(request, codec, payload_bytes(payload)), letter

@@ -146,7 +146,9 @@ class PeriodicReplay(StepReplay):
         """Leave out as many periods as possible, if the latest two of any length are equal."""
         marks = self._marks
         for length in range(1, (len(marks) + 1) // 2):
-            first, second, third = marks[-1 - 2 * length], marks[-1 - length], marks[-1]
+            first = marks[-1 - 2 * length]
+            second = marks[-1 - length]
+            third = marks[-1]
             if not self._have_equal_states(first, second, third):
                 continue
             advances = [after - before for before, after in zip(second.parts, third.parts, strict=True)]

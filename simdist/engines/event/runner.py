@@ -86,13 +86,16 @@ class WorkerRunner:
         self.coroutine = self._run()
 
     async def _run(self) -> None:
-        program, steps = self.script.program, self.script.steps
+        program = self.script.program
+        steps = self.script.steps
         self._started = True
         while self._step < self.last and not program.over(self.worker, self.state, self._step, steps):
             # A checkpoint can be taken mid-step and needs the unmodified state from before the step.
             self._versions = [x._version for x in iter_tensors(self.state)]
             self.state, report = await program.step(self.worker, copy_containers(self.state), self._step + 1)
-            self._versions, self._since, self._gradients = [], [], []
+            self._versions = []
+            self._since = []
+            self._gradients = []
             self._step += 1
             self.reports.append((self._step, {key: to_python_scalar(value) for key, value in report.items()}))
         self.params = await program.parameters(self.worker, self.state)
@@ -118,7 +121,8 @@ class WorkerRunner:
         try:
             issued = self.coroutine.send(answer)
         except StopIteration:
-            issued, self.ended = (), True
+            issued = ()
+            self.ended = True
         except SimdistError:
             raise
         except Exception as error:  # User programs can raise anything.
@@ -130,7 +134,8 @@ class WorkerRunner:
 
     def take_reports(self) -> tuple[StepMetrics, ...]:
         """Return and clear the reports of the steps completed since the last call."""
-        reports, self.reports = tuple(self.reports), []
+        reports = tuple(self.reports)
+        self.reports = []
         return reports
 
     def save(self) -> SavedWorker:
@@ -142,7 +147,8 @@ class WorkerRunner:
         if any(x._version != version for x, version in zip(iter_tensors(self.state), self._versions, strict=False)):
             raise ProgramError("a step modified its state in place; expected new tensors: write x + y, not x += y")
         gradients = [_save_result(result) for result in self._gradients]
-        state, offering = to_plain(self.state), self.offer is not None
+        state = to_plain(self.state)
+        offering = self.offer is not None
         return SavedWorker(self.index, self._step, state, self._since, self.sent, gradients, offering)
 
     def restore(self, saved: SavedWorker, replay: bool = True) -> None:

@@ -31,7 +31,8 @@ class _GivenBatches(StackedOps):
 
 def run_steps(calls: Sequence[StepCall], batches: Sequence[Sequence[MicroBatch]]) -> list[StepResult]:
     """Run steps that differ only in their states and ``batches`` as one, and return the result of each."""
-    first, ops = calls[0], _GivenBatches(batches)
+    first = calls[0]
+    ops = _GivenBatches(batches)
     worker = replace(make_cohort_worker(ops.mesh, first.seed), ops=ops).within("shards")
     waves: list[Any] = []
     with closing(first.train(worker, _stack([call.state for call in calls]), first.step)) as step:

@@ -44,9 +44,12 @@ class Snapshot:
     """
 
     def __init__(self, parts: Iterable[SerializedBlock], log: EventLog, replay: bool = True) -> None:
-        self.parts, self.replay = list(parts), replay
+        self.parts = list(parts)
+        self.replay = replay
         self.frontier = max(list_completed_steps(log)) + 1
-        self._log, self._lengths, self._ended = log, list(map(len, log.wave_indices)), set(log.ended)
+        self._log = log
+        self._lengths = list(map(len, log.wave_indices))
+        self._ended = set(log.ended)
 
     def copy_log(self) -> EventLog:
         """Return the log as it was when the workers were saved."""

@@ -123,11 +123,9 @@ class StepReplay:
         return last > self._turns[worker] or worker in self._transcript.ended
 
     def _next(self, worker: int) -> _NextStep:
-        asked, reports, first = (
-            self._transcript.wave_indices[worker],
-            self._transcript.reports[worker],
-            self._turns[worker],
-        )
+        asked = self._transcript.wave_indices[worker]
+        reports = self._transcript.reports[worker]
+        first = self._turns[worker]
         end = next(filter(reports.__contains__, range(first + 1, len(asked) + 1)), len(asked) + 1)
         self._waves += map(drop_diagnostics, self._transcript.waves[len(self._waves) :])
         waves = map(self._waves.__getitem__, asked[first:end])

@@ -21,8 +21,9 @@ PEER_TIMEOUT_SECONDS = 3600
 
 #: TCP keep-alive: idle seconds before the first probe, seconds between probes, and failed probes before giving up.
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
-#: Timeout for sent data to be acknowledged, and the interval at which it is checked.
-ACK_TIMEOUT_SECONDS, _POLL_SECONDS = 45, 1
+#: Timeout for sent data to be acknowledged.
+ACK_TIMEOUT_SECONDS = 45
+_POLL_SECONDS = 1
 #: Fields of Linux's ``struct tcp_info``: unanswered retransmissions, unanswered probes and ms since the last ACK.
 _TCP_INFO = struct.Struct("2xBB52xI")
 
@@ -190,7 +191,8 @@ def _pack(tensors: Sequence[Tensor]) -> list[memoryview]:
 
 def _unpack(buffer: Tensor, specs: Sequence[TensorSpec]) -> list[Tensor]:
     copies = {device: buffer.to(device) for device in {spec.device for spec in specs}}
-    result, offset = [], 0
+    result = []
+    offset = 0
     for spec in specs:
         # Clone, because a slice at an arbitrary offset may be misaligned for wider dtypes.
         result.append(copies[spec.device][offset : offset + spec.nbytes].clone().view(spec.dtype).reshape(spec.shape))

@@ -29,7 +29,8 @@ async def assemble_params(worker: Worker, stage: StageTask, params: Values) -> V
 
 async def assemble_buffers(worker: Worker, stage: StageTask, buffers: Values) -> Values:
     """Return the buffers that training updates in any stage, given this stage's."""
-    whole, stages = stage.split.whole.buffers(), worker.mesh.measuring().stages
+    whole = stage.split.whole.buffers()
+    stages = worker.mesh.measuring().stages
     for other in stage.split.stages:
         for name in sorted(whole.keys() & other.model.buffers):
             whole[name] = await stages.broadcast(buffers.get(name, whole[name]), other.index)

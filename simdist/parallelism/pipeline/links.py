@@ -44,7 +44,8 @@ class PlainLink(StageLink):
 
     async def receive(self, worker: Worker, direction: Direction, micro: MicroBatch) -> Tensors:
         source = self._stage.index - (1 if direction == "activations" else -1)
-        producer, receiver = self._stage.split.stages[min(source, self._stage.index)], worker.across_stages()
+        producer = self._stage.split.stages[min(source, self._stage.index)]
+        receiver = worker.across_stages()
         return tuple([(await receiver.receive(source, tag=direction)).tensor for _ in producer.model.output_shapes])
 
 

@@ -24,8 +24,10 @@ class StagedProgram(ProgramWrapper):
     """
 
     def __init__(self, job: Job, build: Callable[[Job], Program]) -> None:
-        jobs, split = [job.restrict_to_stage(index) for index in range(len(job.stages))] or [job], job.task.tensor_split
-        self._stages, self._mesh = job.stages, replace(job.mesh, stages=len(jobs), tensor=split.size if split else 1)
+        jobs = [job.restrict_to_stage(index) for index in range(len(job.stages))] or [job]
+        split = job.task.tensor_split
+        self._stages = job.stages
+        self._mesh = replace(job.mesh, stages=len(jobs), tensor=split.size if split else 1)
         self._programs = list(map(build, jobs))
 
     def _enter(self, worker: Worker) -> tuple[Program, Worker]:

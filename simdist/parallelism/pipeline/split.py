@@ -64,7 +64,8 @@ def find_split_points(units: Sequence[Unit], segments: Sequence[ForwardSegment])
     """Return the first segment of each unit that the root calls directly and exactly once, by unit name."""
     roots = {unit.name for unit in units if unit.root}
     calls = Counter(segment.unit for segment in segments if segment.begins)
-    points, depth = {}, 0
+    points = {}
+    depth = 0
     for index, segment in enumerate(segments):
         if segment.unit not in roots:
             if segment.begins and not depth and calls[segment.unit] == 1:
@@ -108,12 +109,14 @@ def _balance(segments: Sequence[ForwardSegment], points: dict[str, int], count: 
     for _ in range(count - 1):
         slowest = np.maximum(slowest[:, None], work).min(0)
     squares = np.where(work <= slowest[-1], work * work, np.inf)
-    best, choices = squares[0], []
+    best = squares[0]
+    choices = []
     for _ in range(count - 1):
         candidates = best[:, None] + squares
         best = candidates.min(0)
         choices.append(candidates.argmin(0))
-    edge, starts = len(edges) - 1, []
+    edge = len(edges) - 1
+    starts = []
     for choice in reversed(choices):
         edge = int(choice[edge])
         starts.append(edges[edge])

@@ -27,7 +27,8 @@ async def lend_weights(worker: Worker, stage: StageTask, local: Values) -> None:
 
 async def borrow_weights(worker: Worker, stage: StageTask) -> Values:
     """Receive and all-gather the tied parameters that earlier stages store."""
-    full, shards = {}, worker.mesh.shards.size
+    full = {}
+    shards = worker.mesh.shards.size
     for param, owner in stage.borrowed.items():
         shard = (await worker.across_stages().receive(owner, tag=TIED_SYNC)).tensor
         gathered = await worker.labelled("param_gather", param.name, "params").mesh.shards.all_gather(

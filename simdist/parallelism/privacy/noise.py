@@ -46,9 +46,11 @@ class NoisePeers(NamedTuple):
 
     def build_objective(self, unmixed_weight: float) -> Tensor:
         """Return A such that ``Tr(A R)`` is the mean of ``Tr(W R W^T)`` over rounds plus ``unmixed_weight * Tr(R)``."""
-        total, rounds = torch.zeros(self.replicas, self.replicas, dtype=torch.float64), 0
+        total = torch.zeros(self.replicas, self.replicas, dtype=torch.float64)
+        rounds = 0
         for mixing in self.list_mixing():
-            total, rounds = total + mixing.T @ mixing, rounds + 1
+            total = total + mixing.T @ mixing
+            rounds = rounds + 1
         return total / rounds + unmixed_weight * torch.eye(self.replicas, dtype=torch.float64)
 
 
@@ -154,7 +156,8 @@ class DecorNoise(Noise):
         shared = own * float(ratios[best])
         weights = [{replica: own} for replica in range(count)]
         for stream, (i, j) in enumerate(adjacency.triu().nonzero().tolist(), count):
-            weights[i][stream], weights[j][stream] = shared, -shared
+            weights[i][stream] = shared
+            weights[j][stream] = -shared
         return weights
 
 

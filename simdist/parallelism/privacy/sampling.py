@@ -45,12 +45,14 @@ class PoissonSampler:
         """Return the offsets in the training data of the examples in micro-batch ``slot`` of ``step``."""
         count = len(self.data.lengths)
         if data_shard is not None:
-            slots, shard = self.replica_workers * self.accumulate, data_shard if count > 1 else 0
+            slots = self.replica_workers * self.accumulate
+            shard = data_shard if count > 1 else 0
             offsets, places = self._draw(shard, f"{step}/{slot // slots}", slots, assigned=True)
             selected: Indices = offsets[places == slot % slots]
             return selected
         # As in DataShards.select_shards, the shards supply equal, consecutive parts of the global batch.
-        slots, own = len(self.data.workers) * self.accumulate, slot - self.data.workers.start * self.accumulate
+        slots = len(self.data.workers) * self.accumulate
+        own = slot - self.data.workers.start * self.accumulate
         parts = []
         for shard in range(own * count // slots, ((own + 1) * count - 1) // slots + 1):
             offsets, places = self._draw(shard, str(step), slots, assigned=False)

@@ -48,7 +48,8 @@ def reshard_optimizer_states(
             held = [[row[shard]] for row in states] if a.whole else states
             fields = _share_owned(a, [[flatten_fields(state) for state in row] for row in held])
             sources |= {key: _Source(a, held, fields, position) for position, key in enumerate(keys) if key is not None}
-    before, after = old.pieces, new.pieces
+    before = old.pieces
+    after = new.pieces
     # Matrix optimizers see the same matrices under any sharding.
     for a in (a for a in new.assignments if not a.rule.by_matrix):
         for name in (name for name in a.parameters if before[name].dim != after[name].dim):
@@ -69,7 +70,8 @@ def reshard_optimizer_states(
 
 def _list_keys(a: Assignment) -> list[tuple[str | None, ...]]:
     """Return the names of a stack's entries: one tuple, or one per shard if the shards hold different matrices."""
-    keys, count = a.stack.keys, a.stack.count
+    keys = a.stack.keys
+    count = a.stack.count
     return [keys[first : first + count] for first in range(0, len(keys), count)]
 
 
@@ -95,8 +97,10 @@ def _reshard_stack(
     note: NoteFn,
 ) -> Grid:
     """Return each new worker's fields for the stack ``a``, whose first parameter comes from ``first``."""
-    rule, mesh = a.rule, a.stack.mesh
-    old, new = rule.orient(first.assignment.stack), rule.orient(a.stack)
+    rule = a.rule
+    mesh = a.stack.mesh
+    old = rule.orient(first.assignment.stack)
+    new = rule.orient(a.stack)
     check_fields(first.fields[0][0], initial, rule.name)
     titles = {field: f"the {rule.name} state {field!r}" for field in initial}
     layouts = _find_layouts(a, first, initial, titles)
@@ -140,8 +144,10 @@ def _find_layouts(
     Raises:
         InputError: if the shapes on the two meshes match no layout.
     """
-    old, new = a.rule.orient(source.assignment.stack), a.rule.orient(a.stack)
-    declared, layouts = a.rule.describe_state(), {}
+    old = a.rule.orient(source.assignment.stack)
+    new = a.rule.orient(a.stack)
+    declared = a.rule.describe_state()
+    layouts = {}
     for field, fresh in initial.items():
         saved = source.fields[0][0][field]
         # Unused fields are empty. One with no rows still has columns, whose number may have changed in training.

@@ -36,7 +36,8 @@ def gather_tensor(
     Raises:
         InputError: if workers that must agree under ``layout`` do not.
     """
-    shards, length = len(saved[0]), shape[0]
+    shards = len(saved[0])
+    length = shape[0]
     if layout == "slices":
         size = -(-length // shards) * prod(shape[1:])
         parts = [join_rows(column, size).reshape(-1, *shape[1:]) for column in zip(*saved, strict=True)]

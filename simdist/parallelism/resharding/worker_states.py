@@ -28,7 +28,8 @@ def reshard_worker_states(old: Job, new: Job, saved: Grid, initial: Grid, note: 
     Raises:
         InputError: if some state has no equivalent on the new mesh.
     """
-    before, after = old.layout(), new.layout()
+    before = old.layout()
+    after = new.layout()
     params = reshard_stacks(before, after, select(saved, "params"), note)
     fields = {
         "params": params,
@@ -58,7 +59,8 @@ def reshard_outer_states(
         trained: each new worker's state for inner training.
         units: the part of the model that the outer optimizer updates; by default all of it.
     """
-    before, after = build_outer_layout(old, units), build_outer_layout(new, units)
+    before = build_outer_layout(old, units)
+    after = build_outer_layout(new, units)
     anchor = reshard_stacks(before, after, select(saved, "anchor"), note)
     fields = {
         "trained": trained,
@@ -81,9 +83,12 @@ def reshard_stacks(old: Layout, new: Layout, saved: Grid, note: NoteFn) -> Grid:
 
 def reshard_values(old: Layout, new: Layout, saved: Grid, note: NoteFn) -> Grid:
     """Reshard each worker's parameter shards, which are keyed by name."""
-    before, after, values = old.pieces, new.pieces, {}
+    before = old.pieces
+    after = new.pieces
+    values = {}
     for name in saved[0][0]:
-        source, title = before[name], f"the parameter {name!r}"
+        source = before[name]
+        title = f"the parameter {name!r}"
         wholes = gather_tensor("rows", select(saved, name), source.shape, new.mesh, title, note)
         values[name] = [list(split_rows(after[name].reorder(x, source), new.mesh.shards)) for x in wholes]
     return combine_fields(values, new.mesh)

@@ -129,7 +129,8 @@ def _adds_no_slow_transfers(changed: Scenario, scenario: Scenario) -> bool:
 
 def _merge_replicas(scenario: Scenario, axis: str, factors: list[int], simulators: SimulatorCache) -> list[MemoryFit]:
     """Return the layouts that enlarge a mesh axis by each of ``factors``, up to the first that fits."""
-    mesh, found = scenario.mesh, list[MemoryFit]()
+    mesh = scenario.mesh
+    found = list[MemoryFit]()
     for factor in factors:
         sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
         with suppress(InputError):  # the model or method does not support this mesh

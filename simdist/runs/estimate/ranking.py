@@ -108,7 +108,8 @@ class RankedMethod:
 
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
         """Return the method's row of the ranking as plain data."""
-        memory, published = self.plan.memory, self.published
+        memory = self.plan.memory
+        published = self.published
         return {
             "method": self.candidate.label,
             "settings": self.settings,
@@ -306,7 +307,8 @@ def _analyze(
 
 
 def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
-    scenario, useful = estimate.scenario, estimate.utilisation * estimate.step_seconds
+    scenario = estimate.scenario
+    useful = estimate.utilisation * estimate.step_seconds
     rate, _ = find_slow_link(scenario)
 
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
@@ -324,7 +326,8 @@ def _find_target_setting(
 ) -> TargetSetting | None:
     if (key := candidate.key) is None:
         return None
-    scenario, useful = estimate.scenario, estimate.utilisation * estimate.step_seconds
+    scenario = estimate.scenario
+    useful = estimate.utilisation * estimate.step_seconds
     current: float = attrgetter(key)(scenario)
 
     @cache
@@ -346,7 +349,8 @@ def _find_target_setting(
     # With an interval of n, a round takes n * local + overhead seconds, of which n * useful are useful.
     if key == "accumulate":
         # The first and last micro-batch differ from the others, so measure the cost of a third.
-        n, useful = max(2, scenario.accumulate), useful / scenario.accumulate
+        n = max(2, scenario.accumulate)
+        useful = useful / scenario.accumulate
         local = estimate_seconds(n + 1) - estimate_seconds(n)
         overhead = estimate_seconds(n) - n * local
     else:

@@ -17,7 +17,8 @@ from simdist.schedules import Job
 from simdist.workloads.workload import Task
 
 #: A sample of steps that do not repeat has at least this many steps and this many periods, if the mesh allows it.
-_SAMPLE_STEPS, _SAMPLE_PERIODS = 240, 8
+_SAMPLE_STEPS = 240
+_SAMPLE_PERIODS = 8
 #: Steps after the cycle in which a user's class must follow its declared pattern.
 _CUSTOM_CHECKED_STEPS = 100
 
@@ -60,7 +61,8 @@ def list_custom_methods(scenario: Scenario) -> list[str]:
 def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:
     """Combine the patterns of the schedule, the optimizers, the compressors and the weight average."""
     schedule = scenario.schedule
-    rounds, outer = schedule.find_step_pattern(scenario.mesh.shape, job.steps), schedule.averages("replicas", job)
+    rounds = schedule.find_step_pattern(scenario.mesh.shape, job.steps)
+    outer = schedule.averages("replicas", job)
     patterns = [rounds, job.rule.step_pattern]
     if job.compressions.shards is not None:
         patterns.append(job.compressions.shards.step_pattern)
@@ -76,7 +78,8 @@ def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:
 
 def _choose_repetition(scenario: Scenario, pattern: StepPattern, checked: int) -> Repetition:
     """Return the repetition that leaves the fewest steps to record, among them ``checked`` repeated ones."""
-    after, period = 1 + pattern.startup, pattern.period
+    after = 1 + pattern.startup
+    period = pattern.period
     if pattern.random:
         # The steps that are left over after the last whole sample are recorded too.
         affordable = PLANNED_WORKER_PASS_LIMIT.maximum // (3 * period * scenario.workers * scenario.accumulate)

@@ -54,7 +54,9 @@ class EventRecord:
     """
 
     def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
-        self.session, self._ray_address, self._resources = session, ray_address, resources
+        self.session = session
+        self._ray_address = ray_address
+        self._resources = resources
         session.clear()
         scenario = session.scenario
         self.engine = resources.enter_context(build_event_engine(scenario, session.job, ray_address))
@@ -75,16 +77,21 @@ class EventRecord:
         self._timing_loop: StepReplay | None = None
 
     def start(self, checkpoint: Checkpoint | None, saver: RunCheckpointer) -> None:
-        scenario, engine = self.session.scenario, self.engine
-        parcels, now, extends = None, 0.0, False
+        scenario = self.session.scenario
+        engine = self.engine
+        parcels = None
+        now = 0.0
+        extends = False
         if checkpoint is not None:
             assert isinstance(checkpoint.recorded.program, EventLog)
-            self.program, parts = checkpoint.recorded.program, get_saved_parts(checkpoint)
+            self.program = checkpoint.recorded.program
+            parts = get_saved_parts(checkpoint)
             steps = checkpoint.scenario["steps"]
             extends = steps < scenario.steps and is_finished_at(self.program, steps)
             if extends:
                 reopen_log(self.program)
-            parcels, now = engine.restore(parts, replay=not extends), checkpoint.clock["now"]
+            parcels = engine.restore(parts, replay=not extends)
+            now = checkpoint.clock["now"]
             self._snapshots.append(Snapshot(parts, self.program, replay=not extends))
         hold = make_wall_clock_pacer(time.monotonic, guard_long_sleeps(time.sleep), now) if is_paced(scenario) else None
         if isinstance(self.accounting, StepAccounting):
@@ -119,14 +126,18 @@ class EventRecord:
         return self.accounting.finish(self.session.trace)
 
     def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
-        session, scenario, peak = self.session, self.session.scenario, self.engine.peak_rss_bytes()
+        session = self.session
+        scenario = self.session.scenario
+        peak = self.engine.peak_rss_bytes()
         if not session.stopped:
             return self.engine.parameters(), peak
         try:
             if scenario.schedule.timeless:
-                snapshot, last = [one for one in self._snapshots if one.frontier <= self.step][-1], self.step
+                snapshot = [one for one in self._snapshots if one.frontier <= self.step][-1]
+                last = self.step
             elif scenario.schedule.resumable:  # the worker that reported the step has not completed another
-                snapshot, last = Snapshot(self.save_states(), EventLog(scenario.workers), replay=False), 0
+                snapshot = Snapshot(self.save_states(), EventLog(scenario.workers), replay=False)
+                last = 0
             else:
                 raise ProgramError(f"schedule {scenario.schedule.name!r} is not resumable")
             if last - snapshot.frontier > 2 * SNAPSHOT_EVERY:
@@ -140,7 +151,8 @@ class EventRecord:
 
     def advance(self, may_begin: StepGate) -> bool:
         """Work until the next step is recorded at the latest, so that there is no need to ask ``may_begin``."""
-        rows, self._replayed = self._replayed or [], None
+        rows = self._replayed or []
+        self._replayed = None
         for sent, row in rows:
             self.session.add_row(sent, row)
         if self.step >= self._next_snapshot and self.step >= self._snapshots[-1].frontier:
@@ -194,7 +206,8 @@ class EventRecord:
 
         If the network was changed, a different number of steps may be complete at that point.
         """
-        session, self._replayed = self.session, []
+        session = self.session
+        self._replayed = []
         session.recorder.replace_rows([], checkpoint.recorded.diagnostics)
         while self._value_loop.replaying:
             self._value_loop.turn()
@@ -221,7 +234,8 @@ def run_to_boundary(engine: EventEngine, mesh: MeshShape, snapshot: Snapshot, la
         DeadlockError: if a worker needs a message from a later step.
     """
     with engine:
-        parcels, clock = engine.restore(snapshot.parts, last, snapshot.replay), build_instant_timeline(*mesh.sizes)
+        parcels = engine.restore(snapshot.parts, last, snapshot.replay)
+        clock = build_instant_timeline(*mesh.sizes)
         EventLoop(engine, clock, DiagnosticsListener(None), snapshot.copy_log(), parcels, timed=False).run()
         return engine.parameters()
 

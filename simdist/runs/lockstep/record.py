@@ -63,7 +63,8 @@ class LockstepRecord:
         self.session.recorder.record_mesh_changes(self.program.mesh_changes)
 
     def advance(self, may_begin: StepGate) -> bool:
-        first, last = self.step + 1, self.session.scenario.steps
+        first = self.step + 1
+        last = self.session.scenario.steps
         for outcome in self.engine.steps(first, last, may_begin):
             self.add(outcome)
         return first <= last
@@ -91,7 +92,8 @@ class LockstepRecord:
             change: the change of mesh with which the run resumes from that checkpoint, if any.
         """
         assert isinstance(recorded.program, ProgramFile)
-        session, changes = self.session, [*recorded.program.mesh_changes, *([change] if change else [])]
+        session = self.session
+        changes = [*recorded.program.mesh_changes, *([change] if change else [])]
         self.program.mesh_changes = changes
         if changes:
             former = list_former_conditions(changes, session.scenario.to_dict())

@@ -70,7 +70,8 @@ class ClosedFormEvaluator:
         """Return the task times, or None if collectives contend for a link, which needs an event simulation."""
         tasks = self._graph.tasks
         shape = (len(tasks), len(self._lag))
-        begin, end = np.empty(shape), np.empty(shape)
+        begin = np.empty(shape)
+        end = np.empty(shape)
         free: dict[str, Floats] = {}
         agenda = VectorizedScheduler(len(self._lag))
         finish = self._lag.copy()

@@ -81,11 +81,13 @@ class FlowReplay(GraphExecutor):
         #: The first arguments of each collective's :class:`SegmentPipeline`, and whether it asks, under the symmetry.
         self._reduced: dict[Hashable, tuple[Rounds, int, Route | None, bool]] = {}
         if self._like is not None:
-            seconds, lag = seconds[:, self._like.representatives], lag[self._like.representatives]
+            seconds = seconds[:, self._like.representatives]
+            lag = lag[self._like.representatives]
         self._seconds = seconds
         self._lag = lag
         super().__init__(len(lag), SimulatedTransport(self._like or network, clock, watch))
-        self._begins, self._ends = np.zeros(seconds.shape), np.zeros(seconds.shape)
+        self._begins = np.zeros(seconds.shape)
+        self._ends = np.zeros(seconds.shape)
         self._collectives: dict[tuple[int, int], _GroupCollective] = {}
 
     def run(self) -> TaskTimes:
@@ -110,7 +112,8 @@ class FlowReplay(GraphExecutor):
 
     def _check_replay_size(self) -> None:
         """Raise RunError if the step has so many messages that simulating each one would take days."""
-        messages, workers = 0, len(self._lag)
+        messages = 0
+        workers = len(self._lag)
         for task in self._graph.tasks:
             if task.collective is not None and not task.is_diagnostic:
                 for index in range(len(self._planner.groups.by_axis[task.collective.axis])):
@@ -126,7 +129,8 @@ class FlowReplay(GraphExecutor):
                     )
 
     def _communicate(self, worker: int, number: int) -> None:
-        task, op = self._graph.tasks[number], self._graph.tasks[number].collective
+        task = self._graph.tasks[number]
+        op = self._graph.tasks[number].collective
         assert op is not None, "lockstep programs send no point-to-point messages"
         endpoints: Sequence[int]
         if self._like is None:
@@ -148,7 +152,8 @@ class FlowReplay(GraphExecutor):
             self._carrier.call_after(0.0 if delays is None or skips else float(delays[index]), send)
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
-        self._begins[number, worker], self._ends[number, worker] = begun, self._carrier.now
+        self._begins[number, worker] = begun
+        self._ends[number, worker] = self._carrier.now
 
     def _end_collective(self, collective: _GroupCollective, begun: float) -> None:
         for worker in collective.group:
