@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import PurePath
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,6 +17,14 @@ _BATCH_TOLERANCE = 0.02
 _FLOAT32_EPSILON = 2.0**-23
 #: The shortest logging interval at which steps such as 4, 9, 14 indicate a zero-based counter.
 _MIN_INTERVAL = 5
+
+
+class Batch(NamedTuple):
+    """The tokens and samples of one step over all workers, and each worker's micro-batches. None means unknown."""
+
+    tokens: int | None
+    samples: int | None
+    accumulate: int | None
 
 
 class BatchMismatchError(InputError):
@@ -32,19 +41,41 @@ class BatchMismatchError(InputError):
         self.tokens_per_step = tokens_per_step
 
 
-def check_batch(selection: Selection, steps: Floats, tokens_per_step: int, trust_steps: bool) -> int | None:
+def find_ratio(fast: Floats, slow: Floats, exact: bool = False) -> int | None:
+    """Return the whole number by which one counter advances for each count of another, or None if there is none.
+
+    Args:
+        fast, slow: the counters, of shape ``(rows,)``, with NaN where they are missing.
+        exact: whether ``fast`` advances only when ``slow`` does.
+    """
+    both = ~np.isnan(fast + slow)
+    fast = fast[both]
+    slow = slow[both]
+    if not slow.any():
+        return None
+    # The first estimate suits a few steps, and the second counters with an offset.
+    for ratio in ((fast[slow > 0] // slow[slow > 0]).min(), round(np.ptp(fast) / max(1, np.ptp(slow)))):
+        spread = np.ptp(fast - ratio * slow)
+        if ratio and (spread <= 2 * _FLOAT32_EPSILON * fast.max() if exact else spread < ratio):
+            return int(ratio)
+    return None
+
+
+def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: bool) -> int | None:
     """Check a table's tokens against its steps.
 
     Args:
         selection: a table with both columns.
         steps: each row's step, or NaN.
-        tokens_per_step: the plan's batch size.
+        batch: the plan's batch, whose tokens must be known.
         trust_steps: whether to accept a varying number of tokens per step, as when padding is not counted.
 
     Returns:
         1 if the tokens show that steps count from zero, 0 if from one, and None if they show neither.
     """
     table, columns = selection.table, selection.columns
+    tokens_per_step = batch.tokens
+    assert tokens_per_step is not None
     tokens = table.parse_counts(columns["tokens"])
     both = ~np.isnan(steps + tokens)
     steps, last = np.unique(steps[both][::-1], return_index=True)
@@ -77,6 +108,8 @@ def check_batch(selection: Selection, steps: Floats, tokens_per_step: int, trust
         hint = f". If W&B's step counts log calls, use only the tokens: --token-column {columns['tokens']!r}"
     elif not constant:
         hint = f". If the tokens exclude padding, use only the steps: --step-column {columns['step']!r}"
+    elif table.layout is None and measured * (batch.accumulate or 1) == tokens_per_step:
+        hint = f". If {columns['step']!r} counts micro-batches, use the tokens: --token-column {columns['tokens']!r}"
     raise BatchMismatchError(f"{table.source}: got {found}; expected the plan's {tokens_per_step:,}{hint}", measured)
 
 

@@ -10,8 +10,18 @@ from typing import Any, NamedTuple
 from simdist.errors import InputError, suggest
 from simdist.files import metric_names
 from simdist.files.key_matching import find_key
+from simdist.files.loss_layouts import LITGPT, find_table_layout
 from simdist.files.loss_table import LossTable, format_label, format_names
-from simdist.files.metric_names import infer_role, is_axis, is_loss, is_perplexity, rank_loss, split_words
+from simdist.files.metric_names import (
+    counts_micro_batches,
+    counts_samples,
+    infer_role,
+    is_axis,
+    is_loss,
+    is_perplexity,
+    rank_loss,
+    split_words,
+)
 
 _RUN_COLUMNS = ("run", "run name", "name", "method", "experiment", "optimizer", "model", "run id", "run uuid", "seed")
 _METRIC_COLUMNS = ("tag", "metric", "key", "metric name", "variable", "name")
@@ -54,6 +64,7 @@ def select_columns(table: LossTable, options: ColumnOptions) -> Selection:
     """
     table, options = _select_run_rows(_pivot_metrics(table), options)
     table, options, metrics = _select_run_columns(table, options)
+    table = replace(table, layout=table.layout or find_table_layout(list(metrics.values())))
     axes, counts_log_calls = _select_axes(table, options, metrics)
     metrics = {name: metric for name, metric in metrics.items() if name not in axes.values()}
     if options.run is not None and table.run is None:
@@ -61,7 +72,7 @@ def select_columns(table: LossTable, options: ColumnOptions) -> Selection:
         run = choose_run(table.source, [name for name in metrics if rank_loss(name, "train") != 0], options.run)
         table, metrics = replace(table, run=run), {run: ""}
         options = options if options.column or options.train_column else replace(options, column=run)
-    losses = _select_losses(table, options, metrics)
+    losses = {role: _prefer_steps(table, name) for role, name in _select_losses(table, options, metrics).items()}
     for name in losses.values():
         low, high = (name + suffix for suffix in _RANGE_SUFFIXES)
         if {low, high} <= set(table.names) and (table.parse_losses(low)[1].sum() < table.parse_losses(high)[1].sum()):
@@ -192,10 +203,14 @@ def _select_axes(table: LossTable, options: ColumnOptions, metrics: dict[str, st
     counters = [name for name, metric in metrics.items() if metric == "_step" or (exported and name == "Step")]
     tokens = _choose_column(table, metrics, metric_names.rank_tokens, options.token_column, "--token-column")
     others = {name: x for name, x in metrics.items() if options.step_column or name not in (*counters, tokens)}
+    if table.layout is LITGPT and not options.step_column:  # Its event files have two columns of steps.
+        others.pop("metrics/step", None)
     step = _choose_column(table, others, metric_names.rank_step, options.step_column, "--step-column")
     # A chart's first column is its x-axis, so the user has chosen tokens there too.
     if step is None and not options.token_column and not (exported and tokens == table.names[0]):
         step = next((name for name in counters if name != tokens), None)
+    if step is None and tokens is None:
+        step = next((name for name, x in metrics.items() if counts_samples(x) or counts_micro_batches(x)), None)
     if step is None and tokens is None:
         raise InputError(
             f"{table.source}: got no steps or tokens among the columns {format_names(metrics)}; expected a column such "
@@ -226,6 +241,15 @@ def _select_losses(table: LossTable, options: ColumnOptions, metrics: dict[str, 
     elif options.column is None and rank_loss(metrics[column], "validation") == metric_names.QUALIFIED_RANK:
         table.notes.append(f"used {column!r} as the validation loss; select another column with --loss-column")
     return losses
+
+
+def _prefer_steps(table: LossTable, name: str) -> str:
+    """Return the copy of a loss that Megatron logs against steps, given the one against samples or tokens."""
+    plain = name.removesuffix(" vs samples").removesuffix(" vs tokens")
+    if plain == name or plain not in table.names:
+        return name
+    table.notes.append(f"read {plain!r} for {name!r}: it has the same losses against optimizer steps")
+    return plain
 
 
 def _drop_run_average(table: LossTable, metrics: dict[str, str]) -> dict[str, str]:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, replace
-from pathlib import Path
+from pathlib import Path, PurePath
+from typing import Any
 
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.files.loss_axes import BatchMismatchError, check_batch, convert_tokens, is_zero_based
+from simdist.files.loss_axes import Batch, BatchMismatchError, check_batch, is_zero_based
 from simdist.files.loss_columns import ColumnOptions, Selection, get_metric, select_columns
+from simdist.files.loss_counters import Axis, convert_unit, read_axis, review_steps
 from simdist.files.loss_readers import read_loss_table
-from simdist.files.loss_restarts import sort_points
-from simdist.files.loss_table import Floats, LossTable, Series, format_names
+from simdist.files.loss_restarts import drop_reevaluations, sort_points
+from simdist.files.loss_table import Floats, Integers, LossTable, Series, format_label, format_names
 from simdist.files.metric_names import is_perplexity
 from simdist.files.tensorboard_reader import find_event_files, is_event_source, read_event_files
 from simdist.machine.gc_control import disable_full_gc
@@ -33,6 +35,7 @@ class LossCurve:
         columns: the source column of each role in use: ``train``, ``validation``, ``step`` and ``tokens``.
         run: the selected run, if the source names its runs.
         notes: messages about assumptions and ignored data, each starting with ``name``.
+        reading: sentences on how the file was read: its layout, axis, columns, end points and omissions.
     """
 
     train: dict[int, float]
@@ -42,12 +45,25 @@ class LossCurve:
     columns: dict[str, str]
     run: str | None = None
     notes: tuple[str, ...] = ()
+    reading: tuple[str, ...] = ()
+
+    def describe_source(self) -> dict[str, Any]:
+        """Return the entry ``imported_losses`` of ``summary.json``."""
+        return {
+            "file": self.name,
+            "sha256": self.sha256,
+            "run": self.run,
+            "columns": self.columns,
+            "reading": list(self.reading),
+        }
 
 
 def read_loss_curve(
     path: str | Path,
     tokens_per_step: int | None,
     *,
+    samples_per_step: int | None = None,
+    accumulate: int | None = None,
     run: str | None = None,
     column: str | None = None,
     train_column: str | None = None,
@@ -60,6 +76,8 @@ def read_loss_curve(
     Args:
         path: a file, or a folder of event files.
         tokens_per_step: the global batch size in tokens, or None if it is unknown, as for a launched script.
+        samples_per_step: the global batch size in samples, if it is known.
+        accumulate: each worker's micro-batches per step, if they are known.
         run: the run to read, if the source has several.
         column: the loss to compare by. If it is named as a training loss, no validation loss is read.
         train_column: the training loss.
@@ -76,14 +94,14 @@ def read_loss_curve(
     options = ColumnOptions(run, column, train_column, step_column, token_column)
     try:
         with disable_full_gc():
-            return _read_curve(path, tokens_per_step, options, pattern)
+            return _read_curve(path, Batch(tokens_per_step, samples_per_step, accumulate), options, pattern)
     except OSError as error:
         raise InputError(
             f"got --losses {str(path)!r}, which cannot be read ({error.strerror}); expected a readable file"
         ) from error
 
 
-def _read_curve(path: Path, tokens_per_step: int | None, options: ColumnOptions, pattern: str | None) -> LossCurve:
+def _read_curve(path: Path, batch: Batch, options: ColumnOptions, pattern: str | None) -> LossCurve:
     files = [path]
     if pattern is None and is_event_source(path):
         files, run = find_event_files(path, options.run)
@@ -95,14 +113,15 @@ def _read_curve(path: Path, tokens_per_step: int | None, options: ColumnOptions,
     for file in files:
         digest.update(file.read_bytes())
     name, sha256 = path.absolute().name, digest.hexdigest()
-    if tokens_per_step is not None and tokens_per_step < 1:
-        raise InputError(f"got {tokens_per_step!r} tokens per step; expected at least 1")
+    if batch.tokens is not None and batch.tokens < 1:
+        raise InputError(f"got {batch.tokens!r} tokens per step; expected at least 1")
     if not table.names:
         raise InputError(f"{table.source}: got no rows; expected at least one step with a loss")
     selection = select_columns(table, options)
     table, columns = selection.table, selection.columns
     losses = {}
-    for role, series in _read_steps(selection, tokens_per_step, options).items():
+    curves, origin = _read_steps(selection, batch, options)
+    for role, series in curves.items():
         if series.positions[0] == 0:
             table.notes.append("ignored step 0, the loss before training")
         trained = series.take(series.positions > 0)
@@ -117,47 +136,95 @@ def _read_curve(path: Path, tokens_per_step: int | None, options: ColumnOptions,
         raise InputError(f"{table.source}: got no loss after step 0 in {names}; expected at least one")
     columns = {role: column for role, column in columns.items() if role not in empty}
     notes = tuple(f"{name}: {note}" for note in dict.fromkeys(table.notes))
-    return LossCurve(losses.get("train", {}), losses.get("validation", {}), name, sha256, columns, table.run, notes)
+    reading = _describe_reading(selection, curves, origin)
+    return LossCurve(
+        losses.get("train", {}), losses.get("validation", {}), name, sha256, columns, table.run, notes, reading
+    )
 
 
-def _read_steps(selection: Selection, tokens_per_step: int | None, options: ColumnOptions) -> dict[str, Series]:
-    """Return each nonempty loss by ascending completed steps."""
-    table, columns = selection.table, selection.columns
-    axis = columns.get("step") or columns["tokens"]
-    positions = table.parse_counts(axis)
+def _describe_reading(selection: Selection, curves: dict[str, Series], origin: str) -> tuple[str, ...]:
+    table = selection.table
+    sentences = [f"Read {f'as a {table.layout.name} log, ' if table.layout else ''}with steps from {origin}."]
+    unused = np.zeros(table.length, bool)
+    # A printed log has these columns if a pattern also matches lines of other kinds.
+    for name in {"test_loss", "best_loss"}.intersection(table.names):
+        unused |= np.array([bool(format_label(cell)) for cell in table.get_cells(name)])
+    for series in curves.values():
+        rows, losses = table.parse_losses(series.column)
+        unused[rows[~np.isnan(losses)]] = True
+    for role, series in curves.items():
+        kept = series.take(series.positions > 0)
+        unused[kept.rows] = False
+        if count := len(kept.rows):
+            ends = dict.fromkeys(f"{kept.losses[index]:.5g} at step {kept.positions[index]:,}" for index in (0, -1))
+            title = "Training" if role == "train" else "Validation"
+            points = f"{count:,} points" if count > 1 else "1 point"
+            sentences.append(f"{title} loss {series.column!r}: {' to '.join(ends)} ({points}).")
+    places = [f"line {number}" for number in table.unread_lines[-1:]]
+    places += [PurePath(table.locate_row(row)).name.rpartition(", ")[2] for row in np.flatnonzero(unused)[-1:]]
+    example = f", as in {places[0]}" if places else ""
+    sentences.append(f"Lines with a loss that were left out: {len(table.unread_lines) + unused.sum():,}{example}.")
+    return tuple(sentences)
+
+
+def _read_steps(selection: Selection, batch: Batch, options: ColumnOptions) -> tuple[dict[str, Series], str]:
+    """Return each nonempty loss by ascending completed steps, and a phrase that says where the steps come from."""
+    axis = read_axis(selection, options, batch)
+    curves = _read_points(selection, axis)
+    origins = {}
+    for role, series in curves.items():
+        if converted := convert_unit(selection, series, batch, bool(options.step_column)):
+            curves[role], origins[role] = converted
+    if counted := [role for role in curves if role not in origins]:
+        densest = max((curves[role].positions for role in counted), key=len)
+        offset = _check_steps(selection, axis, densest, batch, options)
+        for role in counted:
+            curves[role] = curves[role]._replace(positions=curves[role].positions + offset)
+            origins[role] = axis.origin or repr(axis.column)
+    return curves, " and ".join(dict.fromkeys(origins.values()))
+
+
+def _read_points(selection: Selection, axis: Axis) -> dict[str, Series]:
+    """Return each nonempty loss with one point per position, in ascending order."""
+    table = selection.table
     curves: dict[str, Series] = {}
     for role in ("train", "validation"):
-        if role in columns:
-            series = _read_series(table, columns[role], axis, positions)
-            series = _drop_nan_padding(table, series, curves.get("train"))
+        if role in selection.columns:
+            series = _read_series(table, selection.columns[role], axis.column, axis.positions)
+            series = _drop_nan_padding(table, _drop_micro_batches(series, axis), curves.get("train"))
             if len(series.rows):
-                curves[role] = series
-    if not curves:
-        return curves
-    densest = max(curves, key=lambda role: len(curves[role].rows))
-    curves = {role: sort_points(table, series, axis, role == densest) for role, series in curves.items()}
-    if "step" not in columns:
-        if tokens_per_step is None:
-            raise InputError(
-                f"{table.source}: got only tokens ({axis!r}); expected --step-column, or the script's global batch as "
-                "--set launch.tokens_per_step=N"
-            )
-        return {role: convert_tokens(table, series, tokens_per_step) for role, series in curves.items()}
+                curves[role] = series if role == "train" else drop_reevaluations(table, series, curves.get("train"))
+    densest = max(curves, key=lambda role: len(curves[role].rows), default=None)
+    return {role: sort_points(table, series, axis.column, role == densest) for role, series in curves.items()}
+
+
+def _drop_micro_batches(series: Series, axis: Axis) -> Series:
+    """Keep the first of the points that were logged between two optimizer steps."""
+    advances = np.diff(axis.positions[series.rows], prepend=-1) > 0
+    return series.take(~(advances & (np.diff(series.positions, prepend=-1) == 0)))
+
+
+def _check_steps(selection: Selection, axis: Axis, logged: Integers, batch: Batch, options: ColumnOptions) -> int:
+    """Check an axis of steps against the plan's batch, and return 1 if it counts from zero and otherwise 0."""
+    table = selection.table
     offset = None
-    if "tokens" in columns and tokens_per_step is not None:
-        offset = check_batch(
-            selection, positions, tokens_per_step, bool(options.step_column and not options.token_column)
-        )
+    if "tokens" in selection.columns and batch.tokens is not None:
+        trust_steps = bool(options.step_column and not options.token_column)
+        offset = check_batch(selection, axis.positions, batch, trust_steps)
+    else:
+        review_steps(selection, axis, batch)
+    if axis.origin is not None:
+        return 0
     if offset is None and selection.counts_log_calls:
         table.notes.append(
-            f"assumed that {axis!r} counts optimizer steps. W&B counts log calls unless wandb.log is given step=; "
-            "without that, export the chart with the trainer's step or tokens as its x-axis"
+            f"assumed that {axis.column!r} counts optimizer steps. W&B counts log calls unless wandb.log is given "
+            "step=; without that, export the chart with the trainer's step or tokens as its x-axis"
         )
     if offset is None:
-        offset = int(is_zero_based(table, axis, curves[densest].positions))
+        offset = int(is_zero_based(table, axis.column, logged))
     if offset:
-        table.notes.append(f"added 1 to {axis!r}, which counts from zero")
-    return {role: series._replace(positions=series.positions + offset) for role, series in curves.items()}
+        table.notes.append(f"added 1 to {axis.column!r}, which counts from zero")
+    return offset
 
 
 def _read_series(table: LossTable, column: str, axis: str, positions: Floats) -> Series:

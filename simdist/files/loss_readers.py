@@ -17,7 +17,7 @@ from simdist.errors import InputError
 from simdist.files.csv_reader import CsvTable, DecimalSeparator, Row, parse_csv_table
 from simdist.files.json_reader import MAX_NESTING_DEPTH, parse_json
 from simdist.files.key_matching import find_key
-from simdist.files.loss_log_reader import missing_pattern_error, note_cut_number, parse_loss_log
+from simdist.files.loss_log_reader import missing_pattern_error, note_cut_number, parse_known_log, parse_loss_log
 from simdist.files.loss_table import Floats, Integers, LossTable, tabulate_records
 from simdist.files.metric_names import is_axis, is_loss
 from simdist.files.record_readers import is_columnar_file, is_json_lines_name
@@ -50,7 +50,14 @@ def read_loss_table(path: Path, pattern: str | None, axes: Sequence[str]) -> Los
         return parse_loss_log(text, path, pattern)
     if _JSON_START.match(text) or path.suffix.lower() == ".json" or is_json_lines_name(path.name):
         return _parse_json_lines(text, path) if re.match(r"\s*\{.*\}[^\S\n]*\n\s*\S", text) else _parse_json(text, path)
-    return _parse_large_csv(text, path, axes) or _parse_csv(text, path, axes)
+    log = None if _has_table_header(text, path) else parse_known_log(text, path)
+    return log or _parse_large_csv(text, path, axes) or _parse_csv(text, path, axes)
+
+
+def _has_table_header(text: str, path: Path) -> bool:
+    cells = re.split(r"[\s,;]+", text[:1000].lstrip().partition("\n")[0])
+    is_header = any(map(is_axis, cells)) and not any(cell[:1].isdigit() or ":" in cell for cell in cells)
+    return is_header or path.suffix.lower() in (".csv", ".tsv")
 
 
 def _check_rows(path: Path, count: int) -> None:

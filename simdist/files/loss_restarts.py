@@ -5,12 +5,58 @@ from __future__ import annotations
 import numpy as np
 
 from simdist.errors import InputError
+from simdist.files.loss_layouts import LLAMA_FACTORY
 from simdist.files.loss_table import Integers, LossTable, Series
+from simdist.files.metric_names import is_loss
 
 #: The relative difference up to which a run that starts over counts as a repetition of the same run.
 _REPLAY_TOLERANCE = 0.01
 #: Steps that fall back every few rows come from several writers.
 _MAX_INTERLEAVED_ROWS = 3
+#: The relative difference up to which two evaluations count as those of one checkpoint.
+_CHECKPOINT_TOLERANCE = 1e-4
+
+
+def drop_reevaluations(table: LossTable, series: Series, train: Series | None) -> Series:
+    """Drop evaluations after training that are logged under its last step: of the best checkpoint, or on other data.
+
+    Args:
+        table: the source, which receives the notes.
+        series: the validation losses, in the order of the file.
+        train: the training losses.
+    """
+    trained = -1 if train is None else int(train.rows.max())
+    step = series.positions[-1]
+    before = np.flatnonzero((series.positions != step) | (series.rows < trained))
+    first = int(before.max(initial=-1)) + 1
+    if first == len(series.rows) or step < series.positions.max():
+        return series
+    earlier = series.losses[series.positions < step]
+    is_reloaded = np.isclose(earlier, series.losses[-1], rtol=_CHECKPOINT_TOLERANCE, atol=0).any()
+    kept = first + 1 if table.layout or is_reloaded else len(series.rows)
+    if len(earlier) and _follows_summary(table, int(series.rows[first]), trained):
+        if step in series.positions[:first] or np.isclose(earlier, series.losses[first], _CHECKPOINT_TOLERANCE).any():
+            kept = first
+        else:
+            table.notes.append("assumed that the evaluation after training is of the last model, not of the best one")
+    if kept < len(series.rows):
+        table.notes.append(
+            f"ignored {series.column!r} of {series.losses[-1]:.5g} after the end of training, which may be that of the "
+            "best checkpoint or of other data"
+        )
+    return series.take(slice(kept))
+
+
+def _follows_summary(table: LossTable, row: int, trained: int) -> bool:
+    """Return whether the Trainer's summary of the run lies between the last training loss and ``row``."""
+    for name in {"train_runtime", "train/train_runtime", "total_flos"}.intersection(table.names):
+        rows, values = table.parse_losses(name)
+        if ((trained <= rows) & (rows < row) & ~np.isnan(values)).any():
+            return True
+    if table.layout is not LLAMA_FACTORY:
+        return False
+    # Its summary is a row without a loss.
+    return all(table.get_cells(name)[row - 1] is None for name in filter(is_loss, table.names))
 
 
 def sort_points(table: LossTable, series: Series, axis: str, densest: bool) -> Series:

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.errors import InputError
+from simdist.files.loss_layouts import LogLayout
 from simdist.units import normalize_number, parse_count
 
 Floats: TypeAlias = NDArray[np.float64]
@@ -52,6 +53,9 @@ class LossTable:
         decimal_comma: whether ``1.000`` means a thousand.
         run: the run that the rows belong to, once one is selected.
         get_numbers: a faster :meth:`parse_losses` for plain numbers, which raises ValueError for any other cell.
+        layout: the program that wrote the file, if it is known.
+        step_origin: for a printed log of a known layout, a phrase that says where its ``step`` comes from.
+        unread_lines: the numbers of a printed log's lines that have a loss but gave no row.
     """
 
     source: str
@@ -64,6 +68,9 @@ class LossTable:
     decimal_comma: bool = False
     run: str | None = None
     get_numbers: Callable[[str], tuple[Integers, Floats]] | None = None
+    layout: LogLayout | None = None
+    step_origin: str | None = None
+    unread_lines: Sequence[int] = ()
 
     def select_rows(self, rows: Sequence[int]) -> LossTable:
         """Return a table with only these rows."""

@@ -18,10 +18,18 @@ _NEUTRAL = {"lm", "language", "metric", "metrics", "global", "avg", "mean", "tot
 _AUXILIARY = {"aux", "z", "kl", "reg", "router", "balancing", "scale", "weight", "best", "min", "max", "std", "vs"}
 _PREFIX = r"(?:(?:train|training|trainer|throughput|time|metrics) )?"
 #: In order of preference.
-_STEPS = (r"(?:global|optimizer|opt|num) (?:step|update)s?", r"steps?", r"(?:iter|iteration|update)s?(?: num)?")
+_STEPS = (
+    r"(?:global|optimizer|opt|num) (?:step|update)s?",
+    r"steps?",
+    r"(?:iter|iteration|update)s?(?: num)?",
+    r"(?:current|completed|optim|update) steps?|step (?:count|num)",
+)
+_SAMPLES = r"(?:(?:n|num|total|global|consumed|seen|train) )*(?:samples|examples|sequences)(?: (?:seen|consumed))?"
 _TOKENS = (
     r"(?:(?:n|num|total|input|consumed|seen|train|trained|cumulative) )*tokens?(?: (?:seen|consumed|count|total))?"
 )
+#: The prefix of the tags that DeepSpeed's monitor writes.
+_MONITOR_PREFIX = "Train/Samples/"
 #: The rank of a validation loss with a qualifier, such as the name of a dataset.
 QUALIFIED_RANK = 4
 
@@ -63,6 +71,8 @@ def infer_role(name: str) -> Role | None:
 
 def rank_loss(name: str, role: Role) -> int | None:
     """Rank a name as the main loss of a split, lowest first; return None if it is not a candidate."""
+    if name.startswith(_MONITOR_PREFIX):  # A script's own loss takes precedence.
+        return QUALIFIED_RANK if rank_loss(name.removeprefix(_MONITOR_PREFIX), role) == 0 else None
     words = set(split_words(name))
     if not is_loss(name) or words & _AUXILIARY or (infer_role(name) or "validation") != role:
         return None
@@ -85,6 +95,16 @@ def rank_tokens(name: str) -> int | None:
     """Rank a name as the token counter. A bare ``tokens`` comes last, because it may count a single batch."""
     words = split_words(name)
     return int(len(words) == 1) if re.fullmatch(_PREFIX + _TOKENS, " ".join(words)) else None
+
+
+def counts_samples(name: str) -> bool:
+    """Return whether a name refers to the number of samples trained on."""
+    return re.fullmatch(_PREFIX + _SAMPLES, " ".join(split_words(name))) is not None
+
+
+def counts_micro_batches(name: str) -> bool:
+    """Return whether a name refers to the number of micro-batches trained on."""
+    return re.fullmatch(_PREFIX + r"micro ?(?:steps?|iters?|batch(?:es)?)", " ".join(split_words(name))) is not None
 
 
 def is_axis(name: str) -> bool:

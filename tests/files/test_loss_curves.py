@@ -184,9 +184,9 @@ def test_floats_round_trip_exactly(tmp_path, kind):
 @pytest.mark.parametrize(
     "line",
     [
-        "step:{}/20 val_loss:{} time:1s",
-        "step {}: train loss 9.0, val loss {}",
-        "[rank0] \x1b[31mstep: {:4}  \x1b[32mloss: {:E}\x1b[0m",
+        "step {}/20 val_loss:{} time:1s",
+        "step {}, train loss 9.0, val loss {}",
+        "[rank0] \x1b[31mstep: {:4} \x1b[32mloss: {:E}\x1b[0m",
         "{{'loss': {1}, 'step': {0}}}",
         "step = {} loss = {}",
     ],
@@ -199,7 +199,7 @@ def test_suggested_pattern_reads_the_log(read, line):
     assert (curve.validation if "val" in line else curve.train) == CURVE
 
 
-def write_events(folder, time, losses, tensor=False):
+def write_events(folder, time, losses, tensor=False, tag="loss"):
     pytest.importorskip("tensorboard")
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.plugins.scalar.summary_v2 import scalar_pb
@@ -209,7 +209,7 @@ def write_events(folder, time, losses, tensor=False):
     path = folder / f"events.out.tfevents.{time}.host"
     with path.open("wb") as file:
         for step, loss in losses.items():
-            summary = scalar_pb("loss", loss) if tensor else {"value": [{"tag": "loss", "simple_value": loss}]}
+            summary = scalar_pb(tag, loss) if tensor else {"value": [{"tag": tag, "simple_value": loss}]}
             RecordWriter(file).write(Event(step=step, summary=summary).SerializeToString())
     return path
 
@@ -225,6 +225,29 @@ def test_event_files_of_a_restarted_run_are_joined(tmp_path, tensor):
     assert (curve.train, curve.validation, curve.run, len(curve.notes)) == (CURVE, {20: 2.75}, "a", 2)
     with pytest.raises(InputError, match="--loss-run"):
         read_loss_curve(tmp_path, BATCH)
+
+
+@pytest.mark.parametrize(
+    ("tags", "column"),
+    [
+        ({"Train/Samples/train_loss": [8, 16, 24]}, None),
+        ({"Train/Samples/train_loss": [0, 8, 16]}, None),
+        ({"lm loss vs samples": [8, 16, 24]}, "lm loss vs samples"),
+        ({"lm loss vs tokens": [100, 200, 300]}, "lm loss vs tokens"),
+        ({"lm loss": [1, 2, 3], "lm loss vs samples": [2, 6, 14]}, "lm loss vs samples"),
+        ({"lm loss": [1, 2, 3], "Train/Samples/train_loss": [2, 6, 14]}, None),
+    ],
+)
+def test_tags_against_samples_or_tokens_are_converted_to_steps(tmp_path, tags, column):
+    for time, (tag, positions) in enumerate(tags.items()):
+        write_events(tmp_path, time, dict(zip(positions, [4, 3, 2], strict=True)), tag=tag)
+    assert read_loss_curve(tmp_path, BATCH, samples_per_step=8, train_column=column).train == {1: 4, 2: 3, 3: 2}
+
+
+def test_megatron_test_loss_does_not_replace_the_last_validation_loss(tmp_path):
+    write_events(tmp_path, 1, CURVE, tag="lm loss validation")
+    write_events(tmp_path, 2, {20: 9.0}, tag="lm loss validation")
+    assert read_loss_curve(tmp_path, BATCH).validation == CURVE
 
 
 def test_damaged_event_file_is_rejected(tmp_path):
