@@ -3,7 +3,7 @@
     python scenarios/optimizers_study.py --quick       # a few minutes; too small to rank the methods
     python scenarios/optimizers_study.py --parallel 2  # the full study; see analysis/findings/design.md
 
-Two islands of four workers. Four hyperparameters per method are tuned on separate seeds: momentum or error feedback,
+Two sites of four workers. Four hyperparameters per method are tuned on separate seeds: momentum or error feedback,
 learning rate, auxiliary learning rate and weight decay. docs/findings.md defines the Orth-Dion variants.
 """
 

@@ -4,7 +4,7 @@
 
 Dion normalizes the columns of its right factor, so the spectral norm ``nu`` of a rank-r update lies between 1 and
 sqrt(r). Orth-Dion orthonormalizes them, which gives ``nu = 1``. Both train with the same hyperparameters here, on two
-islands of two workers. The report draws ``nu_vs_rank`` and ``loss_by_rank``; add ``--over seed=0,1,2`` for intervals.
+sites of two workers. The report draws ``nu_vs_rank`` and ``loss_by_rank``; add ``--over seed=0,1,2`` for intervals.
 """
 
 from typing import Any

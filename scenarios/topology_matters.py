@@ -1,10 +1,10 @@
 """Train once, then retime the run under different topologies and collective algorithms.
 
     python scenarios/topology_matters.py --out runs/topology-matters
-    simdist retime runs/topology-matters --over network.topology=star,full-mesh,fat-tree,tree,ring,line
-    simdist retime runs/topology-matters --over network.collectives=ring,halving_doubling,double_binary_tree,direct,auto
-    simdist retime runs/topology-matters --over network.placement=packed,spread --set network.topology=tree
-    simdist retime runs/topology-matters --over overlap.policy=none,fsdp
+    simdist retime runs/topology-matters network.topology=star,full-mesh,fat-tree,tree,ring,line
+    simdist retime runs/topology-matters network.collectives=ring,halving_doubling,double_binary_tree,direct,auto
+    simdist retime runs/topology-matters network.placement=packed,spread --set network.topology=tree
+    simdist retime runs/topology-matters overlap.policy=none,fsdp
 
 Link speeds stay fixed. Only the wiring, worker placement, collective algorithm and overlap policy change.
 """

@@ -1,12 +1,12 @@
-"""Compare optimizers across three regions on slow links, with FSDP inside each region (HSDP).
+"""Compare optimizers across three sites on slow links, with FSDP inside each site (HSDP).
 
     python scenarios/wan_regions.py
-    simdist retime runs/wan-regions --over network.collectives=ring,direct,auto
+    simdist retime runs/wan-regions network.collectives=ring,direct,auto
 
-Each region shards the model over four workers on fast links. The replicas synchronize every step, with one-way
+Each site shards the model over four workers on fast links. The replicas synchronize every step, with one-way
 latencies of about half the round-trip times between US East, Western Europe and Tokyo. Communication overlaps the
 backward pass as in FSDP2. The exposed time depends on bytes when links are slow, and always on the number of
-cross-region rounds, of which low-rank methods need more.
+cross-site rounds, of which low-rank methods need more.
 """
 
 import simdist
@@ -39,7 +39,7 @@ def scenario() -> Scenario:
         name="wan-regions",
         steps=60,
         workload=ByteGPT(width=WIDTH, depth=3, heads=4, context=64, batch=4),
-        # one replica in each region, sharded over its four workers
+        # one replica at each site, sharded over its four workers
         mesh=MeshSettings(replicas=3, shards=4),
         optimizer=OPTIMIZERS[0],
         lr_schedule=LearningRate(warmup=10, shape="cosine", final=0.1),

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from simdist.api.results import Run, Study
+from simdist.api.training import normalize_grid
 from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
 from simdist.results.figures.print_width import (
     parse_figure_width,
 )
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
+from simdist.runs.estimate.site_specs import Cluster
 from simdist.runs.retime.comparison import build_comparison
+from simdist.runs.retime.report_runs import prepare_report_runs
+from simdist.runs.site_options import SiteOptions
 
 
 def load(*places: str | Path) -> Run | Study:
@@ -55,6 +60,11 @@ def report(
     target: float | str | None = None,
     by: Sequence[str] | None = None,
     settings: Mapping[str, Any] | None = None,
+    sites: int | None = None,
+    gpus_per_site: int | None = None,
+    link: str | None = None,
+    cluster: Cluster | None = None,
+    retime: Mapping[str, Iterable[Any]] | None = None,
     figure_width: float | str | None = None,
 ) -> Path:
     """Write a self-contained HTML report that compares runs, and return its path.
@@ -67,6 +77,8 @@ def report(
             and tuned hyperparameters.
         settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each
             method needs to keep its devices busy.
+        sites, gpus_per_site, link, cluster: other sites on which to show the runs; see :func:`simdist.run`.
+        retime: dotted timing keys and the values at which to retime the runs first.
         figure_width: the printed width of the figures: ``"column"``, inches, or a length such as ``"84mm"``.
 
     Raises:
@@ -76,6 +88,11 @@ def report(
 
     inches = parse_figure_width(figure_width, "figure_width")
     folders = _run_folders(runs)
+    placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
+    networks = normalize_grid(retime or {}, "retime")
+    if placement or networks:
+        out = choose_report_folder(folders, None if out is None else Path(out))
+        folders = prepare_report_runs(folders, out, placement, settings or {}, networks, print_notice)
     comparison = build_comparison(folders, target, by)
     folder = choose_report_folder(folders, None if out is None else Path(out))
     return write_report(comparison, folder, tabulate_method_utilization(comparison, settings), inches)

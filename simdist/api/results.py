@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from html import escape
@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, overload
 
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.api.plots import Plots
+from simdist.api.target_times import tabulate_target_times
 from simdist.caller_warnings import warn_caller
-from simdist.errors import InputError
+from simdist.errors import InputError, suggest
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
 from simdist.named_config import to_plain_data
 from simdist.results.compare.grouping import identify_runs, label_runs
@@ -20,10 +21,11 @@ from simdist.results.compare.labels import find_differing_settings
 from simdist.results.compare.warnings import describe_revisions
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run as Record
-from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run
+from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_run, read_run
 from simdist.results.numerics import NumericsWarning
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.site_options import SiteOptions
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
 from simdist.units import format_size, format_time, parse_rate, parse_time
@@ -33,10 +35,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
+class _UnknownMethodError(InputError, KeyError):
+    """A method that no run has. It is also the error that Python code expects of a missing key."""
+
+
 class Run:
     """The results of one run, backed by its folder. Tables are loaded on first access.
 
-    A run re-simulated under another network (:meth:`retime`) is also a ``Run``: its times and bytes are those under the
+    A run retimed on another network (:meth:`retime`) is also a ``Run``: its times and bytes are those under the
     new network, and everything else comes from the original training run.
 
     Args:
@@ -136,6 +142,10 @@ class Run:
         """Simulate the run's timing under other networks, without training. See :func:`simdist.retime`."""
         return retime(self, settings, **network)
 
+    def time_to_target(self, target: float | str | Iterable[float | str] | None = None) -> DataFrame:
+        """Return the simulated time to a target loss at each bandwidth. See :meth:`Study.time_to_target`."""
+        return Study([self]).time_to_target(target)
+
     @property
     def _display_fields(self) -> dict[str, str]:
         summary, unit = self.summary, self.summary.get("loss_unit", "")
@@ -160,7 +170,7 @@ class Study(Sequence[Run]):
 
     Each DataFrame contains the rows of all runs. The leading columns identify the run: ``run``, ``method`` (the
     training configuration apart from the seed and tuned hyperparameters), ``seed``, and one column per setting that
-    differs, named by its dotted key. Rates are in bit/s.
+    differs, named by its dotted key. Rates are in bit/s. ``results["Muon"]`` selects the runs of one method.
 
     Args:
         runs: one or more runs.
@@ -226,6 +236,22 @@ class Study(Sequence[Run]):
         """
         return frame_from_rows(method_table(self.plot.comparison).records())
 
+    def time_to_target(self, target: float | str | Iterable[float | str] | None = None) -> DataFrame:
+        """Return one row per method, seed, bandwidth and target, with each method at its best hyperparameters.
+
+        The columns are ``method``, ``seed``, ``bandwidth`` (bit/s; the run's own and its retimings'), ``target`` and
+        the simulated ``seconds``, which are NaN if the run misses the target.
+
+        Args:
+            target: a loss, a metric as in ``"accuracy=0.9"``, or several. Defaults to the target of a report.
+        """
+        # A folder may have been retimed since it was read.
+        fresh = (read_run(run.folder) if run.folder == run._training_folder else run.record for run in self)
+        records = [replace(one, label=mark["run"]) for one, mark in zip(fresh, self._identifiers, strict=True)]
+        if isinstance(target, str) or not isinstance(target, Iterable):
+            return tabulate_target_times(records, [target])
+        return tabulate_target_times(records, list(target))
+
     @property
     def folders(self) -> list[Path]:
         """The folders of the original training runs, without duplicates."""
@@ -245,10 +271,19 @@ class Study(Sequence[Run]):
     def __getitem__(self, index: int) -> Run: ...
 
     @overload
-    def __getitem__(self, index: slice) -> Study: ...
+    def __getitem__(self, index: slice | str) -> Study: ...
 
-    def __getitem__(self, index: int | slice) -> Run | Study:
+    def __getitem__(self, index: int | slice | str) -> Run | Study:
+        if isinstance(index, str):
+            methods = [mark["method"] for mark in self._identifiers]
+            if index not in methods:
+                known = list(dict.fromkeys(methods))
+                raise _UnknownMethodError(f"got the method {index!r}; expected one of {known}.{suggest(index, known)}")
+            return Study([run for run, method in zip(self, methods, strict=True) if method == index])
         return self._runs[index] if isinstance(index, int) else Study(self._runs[index])
+
+    def __contains__(self, value: object) -> bool:
+        return value in self._runs or any(mark["method"] == value for mark in self._identifiers)
 
     def __len__(self) -> int:
         return len(self._runs)
@@ -281,7 +316,8 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     Args:
         runs: a run, a study, or a folder that contains runs.
         settings: dotted ``network``, ``compute`` and ``overlap`` keys, each with a value or a list of values.
-        network: shorthand for ``network`` keys, without the ``network.`` prefix.
+        network: ``sites``, ``gpus_per_site``, ``link`` and ``cluster`` as for :func:`simdist.run`, and ``network`` keys
+            without their prefix.
 
     Returns:
         The retimed runs, ordered by run and then by combination. They are also saved in ``RUN/retimed``.
@@ -292,17 +328,24 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     """
     from simdist.runs.retime.runner import find_finished_runs, retime_run
 
-    given = {**(settings or {}), **{f"network.{key}": value for key, value in network.items()}}
-    if not given:
-        raise InputError("got no settings to change; expected one such as bandwidth=['10Mbit/s', '1Gbit/s']")
-    over = {key: list(value) if isinstance(value, list | tuple) else [value] for key, value in given.items()}
     if isinstance(runs, str | Path):
         runs = Study([Run(record) for record in find_runs([Path(runs)])])
+    selected = [runs] if isinstance(runs, Run) else runs
+    given = {**(settings or {}), **{f"network.{key}": value for key, value in network.items()}}
+    options: dict[str, Any] = dict.fromkeys(("sites", "gpus_per_site", "link", "cluster"))
+    # A custom topology may have settings of these names.
+    if given.get("network.topology", "sites") == "sites":
+        for key in (options.keys() & network.keys()) - selected[0].settings.get("network", {}).keys():
+            options[key] = given.pop(f"network.{key}")
+    placement = SiteOptions.parse(**options)
+    if not given and not placement:
+        raise InputError("got no settings to change; expected one such as bandwidth=['10Mbit/s', '1Gbit/s']")
+    over = {key: list(value) if isinstance(value, list | tuple) else [value] for key, value in given.items()}
     retimed = []
-    for run in [runs] if isinstance(runs, Run) else runs:
+    for run in selected:
         [folder] = find_finished_runs(run._training_folder)
         with block_scenario_imports([to_plain_data(over, KINDS), run.record.scenario if run._trusted else None]):
-            retimed += [_load_retimed(run, place) for place in retime_run(folder, over).folders]
+            retimed += [_load_retimed(run, place) for place in retime_run(folder, over, sites=placement).folders]
     return Study(retimed)
 
 

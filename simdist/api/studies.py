@@ -13,10 +13,13 @@ from simdist.api.training import StrPath, api_call_context, normalize_grid, open
 from simdist.results.io.output_folder import create_unique_folder
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.tuning_file import read_tunings
+from simdist.runs.estimate.site_specs import Cluster
+from simdist.runs.site_options import SiteOptions
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.loading import apply_quick_overrides, find_study_folder, load_study
+from simdist.studies.overrides import override_study
 from simdist.studies.settings import StudySettings, TuningSettings
 
 if TYPE_CHECKING:
@@ -111,6 +114,11 @@ def study(
     out: StrPath | None = None,
     *,
     quick: bool = False,
+    sites: int | None = None,
+    gpus_per_site: int | None = None,
+    link: str | None = None,
+    cluster: Cluster | None = None,
+    retime: Mapping[str, Iterable[Any]] | None = None,
     parallel: int | None = None,
     track: str | Sequence[str] = (),
     progress: bool = True,
@@ -124,6 +132,8 @@ def study(
         out: a new folder, or an existing study folder to resume. Defaults to ``settings`` if that is a folder,
             otherwise to a new ``runs/NAME``.
         quick: whether to run the reduced version defined by the study's ``quick`` overrides.
+        sites, gpus_per_site, link, cluster: see :func:`simdist.run`.
+        retime: values that replace or add to those of the study's ``networks``.
         parallel, track, progress, ray_address, trust: see :func:`simdist.sweep`.
 
     Returns:
@@ -136,13 +146,16 @@ def study(
     from simdist.studies.study import run_study
     from simdist.tracking.exporter import Exporter
 
-    with api_call_context("study", settings, None, trust), open_progress_board(progress) as board:
+    placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
+    networks = normalize_grid(retime or {}, "retime")
+    with api_call_context("study", settings, networks, trust), open_progress_board(progress) as board:
         existing_folder = None
         if isinstance(settings, StudySettings):
             resolved = apply_quick_overrides(settings) if quick else settings
         else:
             resolved = load_study(str(settings), quick=quick)
             existing_folder = find_study_folder(str(settings), quick=quick)
+        resolved = override_study(resolved, {}, placement, networks)
         folder = to_output_folder(out) or existing_folder or create_unique_folder(Path("runs") / resolved.name)
         publish = Exporter(track, board.warn_once)
         outcomes = run_study(resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish)

@@ -19,14 +19,18 @@ from simdist.results.io.run_reader import read_run
 from simdist.results.io.schemas import read_yaml
 from simdist.results.progress import Progress
 from simdist.runs.callbacks import OnStep, RunCallbacks
+from simdist.runs.estimate.site_specs import Cluster
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_rerun
+from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
+from simdist.runs.retime.runner import retime_run
+from simdist.runs.site_options import SiteOptions
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
-from simdist.scenario.loading import extend_sweep, load, load_scenario, override
+from simdist.scenario.loading import load, load_scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.settings import Settings
 
@@ -43,6 +47,11 @@ def run(
     *,
     steps: int | None = None,
     settings: Mapping[str, Any] | None = None,
+    sites: int | None = None,
+    gpus_per_site: int | None = None,
+    link: str | None = None,
+    cluster: Cluster | None = None,
+    retime: Mapping[str, Iterable[Any]] | None = None,
     on_step: OnStep | None = None,
     track: str | Sequence[str] = (),
     progress: bool = True,
@@ -60,6 +69,9 @@ def run(
             notebook cell can be rerun.
         steps: overrides the scenario's number of steps.
         settings: overrides by dotted key, such as ``{"optimizer.lr": 0.01, "seed": 1}``.
+        sites, gpus_per_site, link, cluster: the sites that the workers fill in order, as for :func:`simdist.plan`. The
+            mesh stays as it is.
+        retime: dotted timing keys and the values at which to retime the finished run, for its plots and reports.
         on_step: callback that receives each row of ``steps.parquet`` after its step. It can return True to stop the
             run, a dict of numbers to add as columns, or a pair of both. It does not affect the numerical results.
         track: experiment trackers to log to: ``"tensorboard"``, ``"wandb"``, ``"mlflow"``, ``"trackio"``, or a list of
@@ -73,16 +85,20 @@ def run(
         RunError: if the run fails. The results recorded so far remain in its folder.
     """
     changes = {**(settings or {}), **({} if steps is None else {"steps": steps})}
-    with api_call_context("run", scenario, changes, trust):
-        if not isinstance(scenario, Scenario) and (launch := load_launch(scenario, settings or {})) is not None:
+    placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
+    networks = normalize_grid(retime or {}, "retime")
+    with api_call_context("run", scenario, [changes, networks], trust):
+        if not isinstance(scenario, Scenario) and (launch := load_launch(scenario, {})) is not None:
             for name, value in (("steps", steps), ("on_step", on_step)):
                 if value is not None:
                     raise InputError(
                         f"{name}: got {value!r} for a launched script, which runs its own loop; expected None"
                     )
-            return _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track)
+            launch = placement.place(launch, changes)
+            return _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track, networks)
         base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
-        resolved = override(base, changes)
+        resolved = placement.place(base, changes)
+        check_retiming(resolved, networks)
         from simdist.runs import runner
 
         models: list[dict[str, Tensor]] = []
@@ -94,20 +110,30 @@ def run(
                 ray_address=ray_address,
                 hooks=RunCallbacks(on_step, models.append, track),
             )
+        if networks:
+            retime_run(folder, networks)
     return Run(read_run(folder), next(iter(models), None), asked=True)
 
 
 def _repeat_launch(
-    source: StrPath, settings: LaunchSettings, out: Path | None, ray_address: str | None, track: str | Sequence[str]
+    source: StrPath,
+    settings: LaunchSettings,
+    out: Path | None,
+    ray_address: str | None,
+    track: str | Sequence[str],
+    networks: Mapping[str, list[Any]],
 ) -> Run:
     from simdist.runs.launch.driver import launch_script
     from simdist.runs.relaunch import check_relaunch
     from simdist.tracking.exporter import Exporter
 
+    count_networks([settings], networks)
     check_relaunch(source, settings, print_notice)
     export = Exporter(track, lambda run, warning: print_notice(warning))
     folder = launch_script(settings, out, ray_address=ray_address, log=print_notice)
     export(folder)
+    if networks:
+        retime_run(folder, networks)
     return Run(read_run(folder), None, asked=True)
 
 
@@ -160,6 +186,11 @@ def sweep(
     # The values are mappings, but mypy infers dict[str, object] for a typical argument.
     methods: Mapping[str, Any] | None = None,
     settings: Mapping[str, Any] | None = None,
+    sites: int | None = None,
+    gpus_per_site: int | None = None,
+    link: str | None = None,
+    cluster: Cluster | None = None,
+    retime: Mapping[str, Iterable[Any]] | None = None,
     parallel: int | None = None,
     track: str | Sequence[str] = (),
     progress: bool = True,
@@ -172,7 +203,7 @@ def sweep(
 
     Args:
         scenario: the base scenario, a sweep, or the path of either.
-        over: dotted keys and the values to try for each.
+        over: dotted keys and the values to train with.
         out: folder for the results. Finished runs in it are skipped, so repeating the call resumes the sweep. Defaults
             to a new ``runs/NAME``, with a numeric suffix if that exists.
         methods: the methods to compare. Maps the label used in tables and figures to that method's overrides.
@@ -181,7 +212,7 @@ def sweep(
             cluster.
         track: experiment trackers that receive each finished run. See :func:`run`.
         progress: whether to show progress.
-        ray_address, trust: see :func:`run`.
+        sites, gpus_per_site, link, cluster, retime, ray_address, trust: see :func:`run`.
 
     Returns:
         The runs in the order of the combinations. Diverged runs are included, with the status ``diverged``.
@@ -191,13 +222,15 @@ def sweep(
         RunError: if any run fails before it records a step. The other runs remain in the folder.
     """
     changes, values = dict(settings or {}), normalize_grid(over or {})
-    with api_call_context("sweep", scenario, [changes, values, methods or {}], trust):
+    placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
+    networks = normalize_grid(retime or {}, "retime")
+    with api_call_context("sweep", scenario, [changes, values, networks, methods or {}], trust):
         base = scenario if isinstance(scenario, Scenario | Sweep) else load(str(scenario), prefer="sweep")
         if isinstance(base, Scenario):
             base = Sweep(base=base, name=f"{base.name}-sweep")
         if methods:
             base = validate_settings(Sweep, {**dict(base), "methods": methods})
-        resolved = extend_sweep(base, changes, values)
+        resolved = placement.place_sweep(base, changes, values)
         if not resolved.over and not resolved.methods:
             raise InputError("got nothing to vary; expected over={KEY: [VALUE, ...]}, or methods={NAME: {KEY: VALUE}}")
         from simdist.runs.sweep.failures import format_failures
@@ -207,11 +240,16 @@ def sweep(
 
         folder = to_output_folder(out) or create_unique_folder(Path("runs") / resolved.name)
         scenarios = [point.scenario for point in expand_sweep(resolved)]
+        count_networks(scenarios, networks)
         with (
             open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
             open_progress_board(progress) as board,
         ):
             outcomes = run_sweep(resolved, folder, carry_out, board=board, publish=Exporter(track, board.warn_once))
+            if networks:
+                runs = {folder / one.point.name: one.point.scenario for one in outcomes if one.status != "failed"}
+                for note in retime_trained(runs, networks):
+                    board.print_line(note)
     if failed := [outcome for outcome in outcomes if not outcome.summary.get("steps")]:
         details = format_failures(failed)
         raise RunError(
@@ -221,7 +259,7 @@ def sweep(
     return Study([Run(read_run(folder / outcome.point.name), asked=True) for outcome in outcomes])
 
 
-def normalize_grid(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
+def normalize_grid(over: Mapping[str, Iterable[Any]], argument: str = "over") -> dict[str, list[Any]]:
     """Convert the values of each swept key to a list.
 
     Raises:
@@ -229,7 +267,7 @@ def normalize_grid(over: Mapping[str, Iterable[Any]]) -> dict[str, list[Any]]:
     """
     for key, given in over.items():
         if isinstance(given, str | Mapping | Settings) or not isinstance(given, Iterable):
-            raise InputError(f"over: got {given!r} for {key!r}; expected a list of values, such as [{given!r}]")
+            raise InputError(f"{argument}: got {given!r} for {key!r}; expected a list of values, such as [{given!r}]")
     return {key: list(given) for key, given in over.items()}
 
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from simdist import __version__
 from simdist.commands.output import report_error
 from simdist.errors import InputError
+
+if TYPE_CHECKING:
+    from simdist.runs.site_options import SiteOptions
 
 
 def example(*commands: str) -> str:
@@ -37,9 +40,18 @@ def prepend_network(network: Path | None, changes: list[str] | None, over: list[
     return [*(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()), *(changes or [])]
 
 
-SCENARIO = Annotated[
-    str, typer.Argument(metavar="SCENARIO", help="A Python file with scenario(), a scenario.yaml, or a run folder.")
-]
+def parse_sites(
+    sites: int | None, gpus_per_site: int | None, link: str | None, site: list[str] | None, cluster: Path | None
+) -> SiteOptions:
+    """Parse the options that describe sites."""
+    from simdist.runs.site_options import SiteOptions
+
+    if site and cluster:
+        raise InputError(f"--site: got {site[0]!r} with --cluster {cluster}; expected all sites in one of them")
+    return SiteOptions.parse(sites, gpus_per_site, link, cluster or site)
+
+
+SCENARIO = Annotated[str, typer.Argument(metavar="SCENARIO", help="A Python or YAML file, or a run folder.")]
 
 
 def local_folder(text: str) -> Path:
@@ -56,7 +68,7 @@ OUT = Annotated[
 ]
 OUT_OR_URL = Annotated[
     str | None,
-    typer.Option("--out", metavar="DIR|URL", help="A new folder for the results, or s3://BUCKET/FOLDER etc."),
+    typer.Option("--out", metavar="DIR|URL", help="A new folder for the results, or s3://... etc."),
 ]
 PARALLEL = Annotated[int | None, typer.Option("--parallel", min=1, metavar="N", help="Run at most N runs at a time.")]
 SET = Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key; repeatable.")]
@@ -70,13 +82,30 @@ MEASURED_ON = Annotated[
     typer.Option("--measured-on", metavar="KEY=VALUE", hidden=True),
 ]
 OVER = Annotated[
-    list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Values to sweep over; repeatable.")
+    list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Train at each of these values; repeatable.")
+]
+RETIME = Annotated[
+    list[str] | None,
+    typer.Option("--retime", metavar="KEY=V1,V2,...", help="Retime at these values, without training again."),
+]
+#: The released spelling of ``--retime`` in the commands that do not train at each value.
+RETIME_OVER = Annotated[list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", hidden=True)]
+SITES = Annotated[int | None, typer.Option("--sites", metavar="N", help="Divide the workers among N sites.")]
+GPUS_PER_SITE = Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)]
+SITE = Annotated[
+    list[str] | None, typer.Option("--site", metavar="GPUS[,LINK]", help="A site, such as 4xa100; repeatable.")
+]
+CLUSTER = Annotated[
+    Path | None, typer.Option("--cluster", metavar="FILE", help="YAML file with each site's GPUs and link.")
+]
+LINK = Annotated[
+    str | None, typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link (one-way latency); also up=RATE.")
 ]
 ENGINE = Annotated[str | None, typer.Option("--engine", metavar="NAME", help="inline, stacked or ray.")]
 RAY = Annotated[str | None, typer.Option("--ray-address", metavar="ADDR", help="Attach to this Ray cluster.")]
 TRACK = Annotated[
     list[str] | None,
-    typer.Option("--track", metavar="NAME", help="Log to tensorboard, wandb, mlflow or trackio; repeatable."),
+    typer.Option("--track", metavar="NAME", help="tensorboard, wandb, mlflow or trackio; repeatable."),
 ]
 QUIET = Annotated[bool, typer.Option("--quiet", help="Hide the progress bar and run summary.")]
 VERBOSE = Annotated[bool, typer.Option("--verbose", "-v", help="Also print detailed tables and notes.")]

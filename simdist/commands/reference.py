@@ -54,7 +54,7 @@ NO_EFFECT_CONDITIONS = {
     "lr_schedule.reference_batch": "`lr_schedule.scaling` is `none`",
     "lr_schedule.gamma": "`lr_schedule.shape` is not `step`",
     "schedule.outer": "the run is shorter than `schedule.every`",
-    "network.bandwidth": "all workers are in one island, region or server",
+    "network.bandwidth": "all workers are at one site",
     "compute.contention": "`overlap.policy` is `none`; it also does not apply to point-to-point messages",
     "engine.chunk": "the engine does not stack workers, or the model computes gradients one worker at a time",
 }

@@ -15,6 +15,7 @@ from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.results.summary_tables.sweep import RowTexts, build_sweep_tables
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import RetimingResults, find_finished_runs, retime_run
+from simdist.runs.site_options import NO_SITES, SiteOptions
 from simdist.runs.sweep.naming import shorten_keys, value_label
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.overrides import parse_over, parse_set
@@ -22,13 +23,21 @@ from simdist.units import format_size, format_time
 
 
 def retime_command(
-    path: Path, changes: list[str], over: list[str], out: Path | None, shown: Callable[[Path], str] = str
+    path: Path,
+    changes: list[str],
+    over: list[str],
+    out: Path | None,
+    shown: Callable[[Path], str] = str,
+    sites: SiteOptions = NO_SITES,
+    trusted: Any = (),
 ) -> dict[str, Any]:
-    """Re-simulate a run or sweep under each network given by ``--over``, print a table, and return its data.
+    """Retime a run or sweep at each combination of the values in ``over``, print a table, and return its data.
 
     Args:
         out: folder for the results of a single run, with one subfolder per network. Defaults to ``RUN/retimed``.
         shown: formats a path for display.
+        sites: the sites on which to place the workers.
+        trusted: the settings, as plain data, with which this process has trained the run.
 
     Raises:
         InputError: if a key affects more than timing, or the folder contains no run.
@@ -38,17 +47,21 @@ def retime_command(
         raise InputError(
             f"--out: got {str(out)!r} with a sweep of {len(runs)} runs; --out is supported only for a single run"
         )
-    fixed, varied = parse_set(changes), parse_over(over)
+    fixed = parse_set(changes)
+    for text in over:
+        if "=" not in text:
+            raise InputError(f"got {text!r}; expected one RUN, then values such as network.bandwidth=10Mbit/s,1Gbit/s")
+    varied = parse_over(over, "--retime")
     check_timing_keys([*fixed, *varied])
     check_disjoint_keys(fixed, varied)
-    if not fixed and not varied:
+    if not (fixed or varied or sites):
         raise InputError(
-            "got no settings to change; expected --set network.KEY=VALUE or --over network.bandwidth=10Mbit/s,1Gbit/s"
+            "got no settings to change; expected values such as network.bandwidth=10Mbit/s,1Gbit/s, --link or --set"
         )
     # Include the fixed keys in the folder names, so that different retimings never share a folder.
     grid = {**{key: [value] for key, value in fixed.items()}, **varied}
-    with block_scenario_imports([fixed, varied]):
-        retimed = [retime_run(run, grid, out, explained=len(runs) == 1) for run in runs]
+    with block_scenario_imports([fixed, varied, trusted]):
+        retimed = [retime_run(run, grid, out, explained=len(runs) == 1, sites=sites) for run in runs]
     if fixed:
         print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flatten_config(fixed).items()))
     console = Console()

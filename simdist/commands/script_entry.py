@@ -49,7 +49,7 @@ def main(
             defines ``sweep()``, else ``run``. A ``run`` with values to vary becomes a ``sweep``.
         out: folder for the results (``--out``).
         over: dotted keys and the values to vary in a sweep or plan (``--over``).
-        retime: network settings under which to re-simulate the timing of a sweep's runs (``--retime``).
+        retime: dotted timing keys and the values at which to retime every run (``--retime``).
         report: whether a sweep also writes and summarizes its report (``--report``).
         args: command-line arguments; defaults to ``sys.argv[1:]``.
         test: a function to call before the default command, which does not run if it raises. It prints to stderr.
@@ -75,8 +75,10 @@ def main(
         if name not in COMMANDS:
             raise InputError(f"unknown command {name!r}; expected {', '.join(COMMANDS)}.{suggest(name, COMMANDS)}")
         if name == default:
-            if (retime or report) and name != "sweep":
-                raise InputError(f"simdist.main: retime and report apply to sweeps, but the command is {name!r}")
+            if report and name != "sweep":
+                raise InputError(f"simdist.main: report applies to sweeps, but the command is {name!r}")
+            if retime and name == "plan":
+                raise InputError("simdist.main: retime applies to runs, sweeps and studies; for a plan, use over")
             # Defaults come first because the last occurrence of an option wins.
             words = [
                 *([] if out is None else [f"--out={os.fspath(out)}"]),

@@ -7,18 +7,15 @@ from pathlib import Path
 from typing import Any
 
 from simdist.commands.sweep_table import print_sweep_table
-from simdist.errors import InputError, RunError
+from simdist.errors import RunError
 from simdist.machine.terminal import print_notice, wrap
 from simdist.results.io.staging import open_output, open_results
-from simdist.runs.observers import SweepObserver
-from simdist.runs.resume_validation import check_timing_keys
-from simdist.runs.retime.runner import retime_run
+from simdist.runs.retime.grids import count_networks, retime_trained
 from simdist.runs.sweep import runner
 from simdist.runs.sweep.failures import format_failures
-from simdist.runs.sweep.grid import expand_grid
 from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.progress import SweepProgress
-from simdist.scenario import Scenario, Sweep
+from simdist.scenario import Sweep
 from simdist.tracking.exporter import Exporter
 
 
@@ -54,7 +51,7 @@ def sweep_command(
     """
     points = runner.expand_sweep(sweep)
     scenarios = [point.scenario for point in points]
-    networks = _count_networks(scenarios, retime) if retime else 0
+    networks = count_networks(scenarios, retime)
     out = out if out is not None else str(Path("runs") / sweep.name)
     with open_output(out, "sweep", print_notice) as place:
         with (
@@ -90,7 +87,9 @@ def sweep_command(
             runner.relabel(place.local_folder / point.name, point.scenario.label)
         if retime:
             board.print_line(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
-            _retime_points([outcome.point for outcome in outcomes], place.local_folder, retime, board)
+            runs = {place.local_folder / outcome.point.name: outcome.point.scenario for outcome in outcomes}
+            for note in retime_trained(runs, retime):
+                board.print_line(wrap(note))
         if report:
             from simdist.commands.report_command import report_command  # imports matplotlib
 
@@ -99,26 +98,3 @@ def sweep_command(
             data = report_command([place.local_folder], None, shown=place.display, verbose=verbose, trusted=trusted)
             return {**data, **result}
     return result
-
-
-def _count_networks(scenarios: Sequence[Scenario], retime: Mapping[str, list[Any]]) -> int:
-    """Return the number of networks that ``--retime`` asks to simulate, validating them before training starts."""
-    try:
-        check_timing_keys(retime)
-        return max(len(expand_grid(scenario, retime)) for scenario in scenarios)
-    except InputError as error:
-        raise InputError(f"--retime: {error}") from error
-
-
-def _retime_points(
-    points: Sequence[runner.Point], folder: Path, networks: Mapping[str, list[Any]], board: SweepObserver
-) -> None:
-    notes: list[str] = []
-    for point in points:
-        schedule = point.scenario.schedule
-        if schedule.timeless:
-            notes += retime_run(folder / point.name, networks).notes
-        else:
-            notes.append(f"Runs with schedule {schedule.name} are not retimed: their losses depend on network timing.")
-    for note in dict.fromkeys(notes):
-        board.print_line(wrap(note))

@@ -38,7 +38,7 @@ class PlacementSettings(Settings):
         workers_per_host: maximum number of workers per host; they share the host's network links. Model GPUs that each
             have a NIC as separate hosts, as topology ``rail-optimised`` does.
         placement: ``packed`` fills hosts in order. ``spread`` assigns workers round-robin over clusters of nearby hosts
-            (islands, regions, pods) and over the hosts within each cluster. A list gives each worker's host index and
+            (sites or pods) and over the hosts within each cluster. A list gives each worker's host index and
             ignores ``workers_per_host``.
     """
 

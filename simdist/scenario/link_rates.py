@@ -121,7 +121,7 @@ def check_bandwidth_used(scenarios: Sequence[S], own: float) -> None:
             raise InputError(
                 f"network.bandwidth: got {', '.join(map(format_rate, rates))}, but no link of this network uses that "
                 f"setting: the rates come from {_format_settings(get_other_rate_settings(network))}; change those, or "
-                "scale all links with --over network.speed=0.1,1,10"
+                "scale all links with network.speed=0.1,1,10"
             )
 
 

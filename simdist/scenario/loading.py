@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -54,7 +54,9 @@ def load(
     return extend_sweep(loaded, changes, {}) if isinstance(loaded, Sweep) else override(loaded, changes)
 
 
-def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Sweep:
+def load_sweep(
+    path: str, overrides: Sequence[str], over: Sequence[str], extend: Callable[..., Sweep] | None = None
+) -> Sweep:
     """Load a sweep, or build one from a single scenario, and apply the command line's ``--set`` and ``--over``.
 
     Args:
@@ -62,6 +64,7 @@ def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Swee
         overrides: ``KEY=VALUE`` strings that apply to every run of the sweep.
         over: ``KEY=V1,V2,...`` strings with the values to sweep. They replace the values of a key that the sweep
             already varies.
+        extend: applies both in place of :func:`extend_sweep`.
 
     Raises:
         InputError: if the file or an option is invalid, or nothing is varied.
@@ -70,7 +73,7 @@ def load_sweep(path: str, overrides: Sequence[str], over: Sequence[str]) -> Swee
     changes = parse_set(overrides)
     if isinstance(loaded, Scenario):
         loaded = Sweep(base=loaded, name=f"{changes.get('name', loaded.name)}-sweep")
-    sweep = extend_sweep(loaded, changes, parse_over(over))
+    sweep = (extend or extend_sweep)(loaded, changes, parse_over(over))
     if not sweep.over and not sweep.methods:
         raise InputError(f"got the scenario {path!r} without --over; expected --over KEY=V1,V2,... or a sweep()")
     return sweep

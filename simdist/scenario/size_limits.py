@@ -33,10 +33,10 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
             f"losses: got {scenario.losses.file!r}, but training computes its own losses; expected `simdist plan` to "
             "import them, or --set losses=null to train"
         )
-    if scenario.compute.groups:
+    if shares := [group.batch_share for group in scenario.compute.groups if group.batch_share < 1]:
         raise InputError(
-            f"compute.groups: got {len(scenario.compute.groups)} groups, which only `simdist plan` supports; expected "
-            "[], and compute.speeds for slower workers"
+            f"compute.groups: got batch_share {shares[0]:g}, which only `simdist plan` supports; expected 1, since "
+            "every worker trains on a whole batch"
         )
     if scenario.mesh.experts > 1:
         raise InputError(

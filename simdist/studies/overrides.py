@@ -7,26 +7,34 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.named_config import to_plain_data
+from simdist.runs.site_options import NO_SITES, SiteOptions
 from simdist.scenario import KINDS, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys
-from simdist.scenario.loading import extend_sweep
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings, TuningSettings
 
 _STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets")
 
 
-def override_study(study: StudySettings, changes: Mapping[str, Any]) -> StudySettings:
+def override_study(
+    study: StudySettings,
+    changes: Mapping[str, Any],
+    sites: SiteOptions = NO_SITES,
+    retime: Mapping[str, list[Any]] = {},
+) -> StudySettings:
     """Return a study with overrides applied.
 
     Args:
         changes: study keys (``seeds``, ``tuning.trials``, ``tuning.over.KEY``, ``networks.KEY``) and scenario keys,
             which apply to every method and may have the prefix ``base.``.
+        sites: the sites on which to place every method's workers.
+        retime: values that replace or add to those of the study's ``networks``.
 
     Raises:
         InputError: if a key or value is invalid, or the study varies that key.
     """
-    if not changes:
+    changes = {**changes, **{f"networks.{key}": values for key, values in retime.items()}}
+    if not changes and not sites:
         return study
     data = {**to_plain_data(study, KINDS), "base": study.base, "methods": study.methods}
     fixed = {}
@@ -42,9 +50,15 @@ def override_study(study: StudySettings, changes: Mapping[str, Any]) -> StudySet
                 node[section] = {}
             node = node[section]
         node[last] = value
-    _check_not_varied(validate_settings(StudySettings, data, "--set"), fixed)
-    sweep = extend_sweep(Sweep(base=study.base, methods=study.methods), fixed, {})
-    methods = {label: {**keys, **sweep.fixed} for label, keys in study.methods.items()}
+    changed = validate_settings(StudySettings, data, "--set")
+    _check_not_varied(changed, fixed)
+    # A method may be invalid without its tuned keys, such as the learning rate.
+    untuned = changed.untuned.methods if sites else study.methods
+    sweep = sites.place_sweep(Sweep(base=study.base, methods=untuned), fixed, {})
+    methods = {}
+    for label, keys in study.methods.items():
+        placed = {key: value for key, value in sweep.methods[label].items() if key not in untuned[label]}
+        methods[label] = {**keys, **placed, **sweep.fixed}
     return validate_settings(StudySettings, {**data, "base": sweep.base, "methods": methods}, "--set")
 
 

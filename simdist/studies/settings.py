@@ -71,7 +71,7 @@ class StudySettings(Settings):
             method as the baseline.
         tuning: the hyperparameter search. If null, the methods are compared without tuning.
         seeds: the seeds of the final runs. They must differ from the tuning seeds.
-        networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is re-simulated,
+        networks: timing keys such as ``network.bandwidth``, each with a list of values. Every run is retimed,
             without retraining, under every combination.
         target: the loss used for time-to-target comparisons. If null, the report chooses one.
         quick: the overrides that ``--quick`` applies, by dotted study key, such as ``base.steps``, ``seeds`` or

@@ -9,18 +9,24 @@ from typing import Annotated, Any
 import typer
 
 from simdist.commands.options import (
+    CLUSTER,
+    GPUS_PER_SITE,
     JSON,
+    LINK,
     MEASURED,
     MEASURED_ON,
     NETWORK,
     OUT,
-    OVER,
+    RETIME,
     SET,
+    SITE,
+    SITES,
     TRUST,
     VERBOSE,
     collect_overrides,
     example,
     local_folder,
+    parse_sites,
     prepend_network,
 )
 from simdist.commands.output import handle_output
@@ -31,24 +37,34 @@ from simdist.machine.terminal import print_notice
 app = typer.Typer()
 
 
-@app.command(epilog=example("simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s"))
+@app.command(epilog=example("simdist retime runs/first network.bandwidth=10Mbit/s,1Gbit/s"))
 @handle_output
 def retime(
     run: Annotated[str, typer.Argument(metavar="RUN", help="Folder or URL of a run, sweep or study.")],
+    values: Annotated[
+        list[str] | None, typer.Argument(metavar="KEY=V1,V2", help="Network, compute or overlap values.")
+    ] = None,
     changes: SET = None,
+    sites: SITES = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
     network: NETWORK = None,
-    over: OVER = None,
+    over: Annotated[list[str] | None, typer.Option("--over", "--retime", metavar="KEY=V1,V2,...", hidden=True)] = None,
     out: OUT = None,
     as_json: JSON = False,
 ) -> dict[str, Any]:
-    """Re-simulate a run's timing under other networks."""
+    """Time a run on other networks, without training."""
     with freeze_imports():
         from simdist.commands.retime_command import retime_command
         from simdist.results.io.staging import open_results
 
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
+    over = [*(values or []), *(over or [])]
     changes = prepend_network(network, changes, over)
     with open_results(run, print_notice) as place:
-        return retime_command(place.local_folder, changes, over or [], out, place.display)
+        return retime_command(place.local_folder, changes, over, out, place.display, placement)
 
 
 @app.command(epilog=example("simdist plan llama3.2-1b --sites 2 --link 1Gbit/s,30ms --compare"))
@@ -61,17 +77,10 @@ def plan(
     sites: Annotated[
         int | None, typer.Option("--sites", metavar="N", help="One replica each, on --gpus-per-site N (8) GPUs.")
     ] = None,
-    gpus_per_site: Annotated[int | None, typer.Option("--gpus-per-site", metavar="N", hidden=True)] = None,
-    site: Annotated[
-        list[str] | None, typer.Option("--site", metavar="GPUS[,LINK]", help="A site, such as 4xa100; repeatable.")
-    ] = None,
-    cluster: Annotated[
-        Path | None, typer.Option("--cluster", metavar="FILE", help="YAML file with each site's GPUs and link.")
-    ] = None,
-    link: Annotated[
-        str | None,
-        typer.Option("--link", metavar="RATE,LATENCY", help="Each site's link (one-way latency); also up=RATE."),
-    ] = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
     tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
@@ -85,7 +94,10 @@ def plan(
     study: Annotated[
         Path | None, typer.Option("--study", metavar="FILE", help="Write a small study of the compared methods.")
     ] = None,
-    over: OVER = None,
+    over: Annotated[
+        list[str] | None,
+        typer.Option("--over", metavar="KEY=V1,V2,...", help="Plan each value, without training; repeatable."),
+    ] = None,
     out: OUT = None,
     changes: SET = None,
     network: NETWORK = None,
@@ -115,7 +127,6 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
-        from simdist.runs.estimate.site_specs import parse_cluster
         from simdist.runs.estimate.sites import SiteLayout
         from simdist.runs.measured_step import parse_measured_step
         from simdist.scenario.loading import parse_over, parse_set
@@ -126,10 +137,9 @@ def plan(
     except ValueError as error:
         raise InputError(f"--tokens: {error}") from None
     step = parse_measured_step(measured, parse_set(measured_on or []))
-    if site and cluster:
-        raise InputError(f"--site: got {site[0]!r} with --cluster {cluster}; expected all sites in one of them")
+    specs = parse_sites(sites, gpus_per_site, link, site, cluster).specs
     changes = prepend_network(network, changes, over)
-    layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster or site))
+    layout = SiteLayout(sites, gpus_per_site, link, specs)
     curve = {
         "file": losses,
         "run": loss_run,
@@ -163,6 +173,12 @@ def report(
     paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Folders or URLs of runs or sweeps.")],
     out: OUT = None,
     changes: SET = None,
+    sites: SITES = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
+    retime: RETIME = None,
     target: Annotated[
         str | None, typer.Option("--target", metavar="LOSS", help="Target loss, or accuracy=0.9.")
     ] = None,
@@ -185,17 +201,26 @@ def report(
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    Runs that differ only in seed and tuned hyperparameters count as one method. --set takes network, overlap and
-    compute keys, and prints the bandwidth that each method needs under those settings.
+    Runs that differ only in seed and tuned values count as one method. --set prints the bandwidth that each needs
+    under other timing keys.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results
+    from simdist.results.reporting.html_report import choose_report_folder
+    from simdist.runs.retime.report_runs import prepare_report_runs
+    from simdist.scenario.overrides import parse_over, parse_set
 
     if as_json and (latex or table is not None):
         raise InputError(
             f"got both {'--latex' if latex else '--table'} and --json; expected only one (--json includes all tables)"
         )
-    with open_all_results(paths, out, print_notice) as (folders, shown):
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
+    networks = parse_over(retime or [], "--retime")
+    with open_all_results(paths, out, print_notice) as (sources, shown):
+        folders = sources
+        if placement or networks:
+            out = choose_report_folder(sources, out)
+            folders = prepare_report_runs(sources, out, placement, parse_set(changes or []), networks, print_notice)
         return report_command(
             folders,
             out,

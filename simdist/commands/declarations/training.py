@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from simdist.commands.options import (
+    CLUSTER,
     ENGINE,
+    GPUS_PER_SITE,
     JSON,
+    LINK,
     NETWORK,
     OUT,
     OUT_OR_URL,
@@ -19,18 +22,26 @@ from simdist.commands.options import (
     PARALLEL,
     QUIET,
     RAY,
+    RETIME,
     SCENARIO,
     SET,
+    SITE,
+    SITES,
     TRACK,
     TRUST,
     VERBOSE,
     collect_overrides,
     example,
+    parse_sites,
     prepend_network,
 )
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
+
+if TYPE_CHECKING:
+    from simdist.scenario import Scenario
+    from simdist.scenario.launch_settings import LaunchSettings
 
 app = typer.Typer()
 
@@ -82,6 +93,12 @@ def run(
     scenario: SCENARIO,
     out: OUT_OR_URL = None,
     changes: SET = None,
+    sites: SITES = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
+    retime: RETIME = None,
     network: NETWORK = None,
     engine: ENGINE = None,
     ray_address: RAY = None,
@@ -95,16 +112,24 @@ def run(
     The folder of a launched script repeats that launch.
     """
     _preload_ray_workers(changes, engine, ray_address)
+    from simdist.runs.retime.grids import check_retiming, count_networks
     from simdist.scenario.launch_loading import load_launch
-    from simdist.scenario.loading import load_scenario, parse_set
+    from simdist.scenario.loading import load_scenario, parse_over, parse_set
 
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = collect_overrides(prepend_network(network, changes), engine)
-    with _open_source(scenario, [parse_set(overrides), track], trust):
-        if (launch := load_launch(scenario, parse_set(overrides))) is not None:
+    fixed = parse_set(overrides)
+    networks = parse_over(retime or [], "--retime")
+    with _open_source(scenario, [fixed, networks, track], trust):
+        if (launch := load_launch(scenario, {})) is not None:
             from simdist.commands.relaunch_command import repeat_launch
 
-            return repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
-        resolved = load_scenario(scenario, overrides)
+            launch = placement.place(launch, fixed)
+            count_networks([launch], networks)
+            result = repeat_launch(scenario, launch, out, ray_address, track or (), quiet=quiet, as_json=as_json)
+            return _add_retimings(result, out, retime, launch)
+        resolved = placement.place(load_scenario(scenario), fixed) if placement else load_scenario(scenario, overrides)
+        check_retiming(resolved, networks)
         if ray_address is not None and (name := resolved.engine.name) != "ray":
             raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")
         from simdist.results.io.staging import open_output
@@ -123,7 +148,7 @@ def run(
             )
             result = _read_result(folder, place.display(folder))
     typer.echo(f"Run folder: {place.display(folder)}")
-    return result
+    return _add_retimings(result, out, retime, resolved)
 
 
 @app.command(epilog=example("simdist resume runs/first"))
@@ -174,16 +199,20 @@ def sweep(
     over: OVER = None,
     out: OUT_OR_URL = None,
     changes: SET = None,
+    sites: SITES = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
     network: NETWORK = None,
     engine: ENGINE = None,
     parallel: PARALLEL = None,
     ray_address: RAY = None,
     track: TRACK = None,
-    retime: Annotated[
-        list[str] | None,
-        typer.Option("--retime", metavar="KEY=V1,V2,...", help="Then retime at these values; repeatable."),
-    ] = None,
-    report: Annotated[bool, typer.Option("--report/--no-report", help="Then write and summarize the report.")] = False,
+    retime: RETIME = None,
+    report: Annotated[
+        bool, typer.Option("--report/--no-report", help="Then write and summarize the report.", show_default=False)
+    ] = False,
     quiet: QUIET = False,
     verbose: VERBOSE = False,
     as_json: JSON = False,
@@ -196,10 +225,11 @@ def sweep(
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = collect_overrides(prepend_network(network, changes, over), engine)
     networks = parse_over(retime or [], "--retime")
     with _open_source(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
-        resolved = load_sweep(scenario, overrides, over or [])
+        resolved = load_sweep(scenario, overrides, over or [], placement.place_sweep)
         from simdist.commands.sweep_command import sweep_command
 
         return sweep_command(
@@ -262,10 +292,16 @@ def tune(
 @app.command(epilog=example("simdist study scenarios/codecs_study.py --quick"))
 @handle_output
 def study(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or a study's folder.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or its results.")],
     out: OUT = None,
     quick: Annotated[bool, typer.Option("--quick", help="Run the study's reduced version.")] = False,
     changes: SET = None,
+    sites: SITES = None,
+    gpus_per_site: GPUS_PER_SITE = None,
+    site: SITE = None,
+    cluster: CLUSTER = None,
+    link: LINK = None,
+    retime: RETIME = None,
     engine: ENGINE = None,
     parallel: PARALLEL = None,
     ray_address: RAY = None,
@@ -282,13 +318,15 @@ def study(
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
     from simdist.commands.study_command import study_command
-    from simdist.scenario.loading import parse_set
+    from simdist.scenario.loading import parse_over, parse_set
     from simdist.studies.loading import find_study_folder, load_study
     from simdist.studies.overrides import override_study
 
+    placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = parse_set(collect_overrides(changes, engine))
-    with _open_source(file, [overrides, track], trust):
-        resolved = override_study(load_study(file, quick=quick), overrides)
+    networks = parse_over(retime or [], "--retime")
+    with _open_source(file, [overrides, networks, track], trust):
+        resolved = override_study(load_study(file, quick=quick), overrides, placement, networks)
         folder = out or find_study_folder(file, quick=quick)
         return study_command(
             resolved,
@@ -322,6 +360,22 @@ def _preload_ray_workers(
         from simdist.ray.embedded import preload_workers
 
         preload_workers()
+
+
+def _add_retimings(
+    result: dict[str, Any], out: str | None, retime: list[str] | None, trained: Scenario | LaunchSettings
+) -> dict[str, Any]:
+    """Retime the run that has just finished, print the table, and return ``result`` with the retimings."""
+    if not retime:
+        return result
+    from simdist.commands.retime_command import retime_command
+    from simdist.named_config import to_plain_data
+    from simdist.results.io.staging import open_results
+
+    trusted = to_plain_data(trained, trained.kinds)
+    with open_results(out or result["folder"], print_notice) as place:
+        [run] = retime_command(place.local_folder, [], retime, None, place.display, trusted=trusted)["runs"]
+    return {**result, "retimed": [{"changes": one["changes"], **one["summary"]} for one in run["networks"]]}
 
 
 def _read_result(folder: Path, shown: str) -> dict[str, Any]:

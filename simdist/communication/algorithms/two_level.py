@@ -1,4 +1,4 @@
-"""Hierarchical algorithm for islands of nearby workers that are connected by slower links."""
+"""Hierarchical algorithm for sites of nearby workers that are connected by slower links."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from simdist.communication.algorithms.transfers import IntArray, Moves, Phase, c
 
 @collectives.register("two_level")
 class TwoLevel(Plan):
-    """Hierarchical rings within and then between islands, which minimize the bytes on the slow links.
+    """Hierarchical rings within and then between sites, which minimize the bytes on the slow links.
 
-    An island is a set of nearby workers. On islands of m ranks, each rank exchanges only its S/m part of the payload S
-    with other islands. Rank c owns chunk c and has a proxy on every other island: the rank at the same position, modulo
-    that island's size. Islands may differ in size. With one island, or one rank per island, this is a plain ring.
+    A site is a set of nearby workers. On sites of m ranks, each rank exchanges only its S/m part of the payload S
+    with other sites. Rank c owns chunk c and has a proxy on every other site: the rank at the same position, modulo
+    that site's size. Sites may differ in size. With one site, or one rank per site, this is a plain ring.
 
-    For g islands of at most m ranks, with log2 g rounded up:
+    For g sites of at most m ranks, with log2 g rounded up:
 
     ============== ==================================================================== =======================
     operation      stages                                                               rounds
     ============== ==================================================================== =======================
-    reduce_scatter ring within islands to the proxies, ring of proxies to the owner     (m - 1) + (g - 1)
+    reduce_scatter ring within sites to the proxies, ring of proxies to the owner       (m - 1) + (g - 1)
     all_gather     the reverse of reduce_scatter                                        (g - 1) + (m - 1)
     all_reduce     both                                                                 2 (m - 1) + 2 (g - 1)
-    all_to_all     pairwise to the receiver's local proxy, then pairwise across islands (m - 1) + (g - 1)
-    broadcast      scatter in the root's island, tree over islands, all-gather within   1 + log2 g + (m - 1)
+    all_to_all     pairwise to the receiver's local proxy, then pairwise across sites   (m - 1) + (g - 1)
+    broadcast      scatter in the root's site, tree over sites, all-gather within       1 + log2 g + (m - 1)
     ============== ==================================================================== =======================
 
     Let c_i be the chunk of rank i, p_i the chunks for which it is the owner or proxy (S/m), p_(i-1) those of its
-    predecessor on the island, and q_i the part of p_i owned by the preceding island. Rank i sends:
+    predecessor on the site, and q_i the part of p_i owned by the preceding site. Rank i sends:
 
     ============== ==================================================================
-    reduce_scatter S - c_i, of which p_i - c_i between islands
-    all_gather     S - p_(i-1) within, p_i - q_i between islands
-    all_to_all     S - p_i within, m (p_i - c_i) between islands
-    broadcast      S - p_(i-1) within, k p_i to k islands; the root also sends S - p_i
+    reduce_scatter S - c_i, of which p_i - c_i between sites
+    all_gather     S - p_(i-1) within, p_i - q_i between sites
+    all_to_all     S - p_i within, m (p_i - c_i) between sites
+    broadcast      S - p_(i-1) within, k p_i to k sites; the root also sends S - p_i
     ============== ==================================================================
 
     Modeled on Horovod's hierarchical collectives and NCCL's per-rail rings; the all-to-all follows NCCL's PXN, which
     forwards through a local GPU before crossing the network.
 
     Attributes:
-        islands: island index of each rank; set automatically from the placement.
+        islands: site index of each rank; set automatically from the placement.
     """
 
     name: ClassVar[str] = "two_level"

@@ -1,4 +1,4 @@
-"""Two-level topology: fast islands, slow links between them."""
+"""Two-level topology: fast sites, slow links between them."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from simdist.units import Rate, Seconds
 
 @topologies.register("two-level")
 class TwoLevel(Topology):
-    """Islands of hosts with fast internal links; each island shares one slow uplink and downlink (``bandwidth``).
+    """Sites of hosts with fast internal links; each site shares one slow uplink and downlink (``bandwidth``).
 
-    Island i holds hosts i * ``island_size`` to (i + 1) * ``island_size`` - 1. Each host connects to its island's switch
+    Site i holds hosts i * ``island_size`` to (i + 1) * ``island_size`` - 1. Each host connects to its site's switch
     with ``island_bandwidth`` and ``island_latency``, and each switch connects to the core with ``bandwidth`` and
-    ``latency``. The latency between hosts is 2 ``island_latency`` within an island, plus 2 ``latency`` across islands.
-    The bisection bandwidth of I islands is ``bandwidth`` * I / 2, unless the host links limit it.
+    ``latency``. The latency between hosts is 2 ``island_latency`` within a site, plus 2 ``latency`` across sites.
+    The bisection bandwidth of I sites is ``bandwidth`` * I / 2, unless the host links limit it.
 
     Attributes:
-        island_size: number of hosts per island.
-        island_bandwidth: bandwidth per direction between a host and its island's switch.
-        island_latency: latency between a host and its island's switch.
+        island_size: number of hosts per site.
+        island_bandwidth: bandwidth per direction between a host and its site's switch.
+        island_latency: latency between a host and its site's switch.
     """
 
     has_uplinks = True

@@ -1,4 +1,4 @@
-"""Wide-area topology: regions with a latency and a bandwidth for every pair."""
+"""Wide-area topology: sites with a latency and a bandwidth for every pair."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ Matrix: TypeAlias = Coerced[tuple[tuple[T | None, ...], ...]]
 
 @topologies.register("wan")
 class Wan(Topology):
-    """Regions of hosts, with a wide-area link of its own bandwidth and latency between each pair of regions.
+    """Sites of hosts, with a wide-area link of its own bandwidth and latency between each pair of sites.
 
-    Each host connects to its region's router with ``local_bandwidth`` and ``local_latency``. All traffic from one
-    region to another shares one link. Hosts are numbered region by region, in the given order.
+    Each host connects to its site's router with ``local_bandwidth`` and ``local_latency``. All traffic from one
+    site to another shares one link. Hosts are numbered site by site, in the given order.
 
-    A path takes 2 ``local_latency`` within a region, plus the wide-area link's latency between regions. A route through
-    a third region is used if it is shorter, since Internet latencies can violate the triangle inequality (Savage et
+    A path takes 2 ``local_latency`` within a site, plus the wide-area link's latency between sites. A route through
+    a third site is used if it is shorter, since Internet latencies can violate the triangle inequality (Savage et
     al., SIGCOMM 1999). The bisection bandwidth is the sum over the links between the two halves. Yuan et al., NeurIPS
     2022 (Decentralized Training of Foundation Models in Heterogeneous Environments) publish suitable matrices.
 
     Attributes:
-        regions: number of hosts in each region, keyed by region name.
-        bandwidths: matrix of bit/s from each region (row) to each region (column), in the order of ``regions``. A null
+        regions: number of hosts in each site, keyed by site name.
+        bandwidths: matrix of bit/s from each site (row) to each site (column), in the order of ``regions``. A null
             entry means no link, and the diagonal must be null. If omitted, all links use ``bandwidth``.
         latencies: matrix of latencies in seconds, laid out like ``bandwidths``. If omitted, all links use ``latency``.
-        local_bandwidth: bandwidth per direction between a host and its region's router.
-        local_latency: latency between a host and its region's router.
+        local_bandwidth: bandwidth per direction between a host and its site's router.
+        local_latency: latency between a host and its site's router.
     """
 
     bandwidth_overrides = ("bandwidths",)
@@ -55,14 +55,14 @@ class Wan(Topology):
             shape = [len(matrix), *sorted({len(row) for row in matrix})]
             if shape != [len(names)] * 2:
                 raise ValueError(
-                    f"got {key} with {len(matrix)} rows of {', '.join(map(str, shape[1:]))} for {len(names)} regions; "
+                    f"got {key} with {len(matrix)} rows of {', '.join(map(str, shape[1:]))} for {len(names)} sites; "
                     f"expected one row and one column for each of {', '.join(names)}"
                 )
             for name, row, index in zip(names, matrix, range(len(names)), strict=True):
                 if row[index] is not None:
                     raise ValueError(
                         f"got {row[index]!r} in {key} from {name!r} to itself; expected null: use local_bandwidth and "
-                        "local_latency for links within a region"
+                        "local_latency for links within a site"
                     )
         for one, other in permutations(range(len(names)), 2):
             absent = [matrix[one][other] is None for matrix in (self.bandwidths, self.latencies) if matrix is not None]
@@ -93,7 +93,7 @@ class Wan(Topology):
         total = sum(self.regions.values())
         if total != count:
             raise InputError(
-                f"network.regions: got {self.regions}, {total} hosts, for {count} hosts; expected regions with {count} "
+                f"network.regions: got {self.regions}, {total} hosts, for {count} hosts; expected sites with {count} "
                 f"hosts in total, or network.host_count={total}"
             )
         return tuple(tuple(f"{region}/host{host}" for host in range(size)) for region, size in self.regions.items())

@@ -22,6 +22,7 @@ from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.replay import RecordedRun, ReplayResult, load_recorded_run
+from simdist.runs.site_options import NO_SITES, SiteOptions, describe_sites
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import (
     check_bandwidth_used,
@@ -117,7 +118,12 @@ class RetimingResults:
 
 
 def retime_run(
-    run: Path, over: Mapping[str, list[Any]], target: Path | None = None, *, explained: bool = False
+    run: Path,
+    over: Mapping[str, list[Any]],
+    target: Path | None = None,
+    *,
+    explained: bool = False,
+    sites: SiteOptions = NO_SITES,
 ) -> RetimingResults:
     """Re-simulate a finished run's times, without training, for every combination of values in ``over``.
 
@@ -127,6 +133,7 @@ def retime_run(
         over: lists of values by dotted key under ``network``, ``compute`` or ``overlap``.
         target: the parent of the output folders. Defaults to ``RUN/retimed``.
         explained: whether to add notes on why more bandwidth does not help. This costs a few extra simulations.
+        sites: the sites on which to place the workers. Keys with several values in ``over`` take precedence.
 
     Raises:
         InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
@@ -134,9 +141,14 @@ def retime_run(
     check_timing_keys(over)
     with reject_time_overflow(run):
         saved, launched = read_timing_config(run, over), was_launched(run)
-        recorded = load_recorded_run(run, saved, over)
+        placed = sites.build_overrides(
+            saved, {key: values[0] for key, values in over.items() if len(values) == 1}, over
+        )
+        # The sites' keys are part of the folder names, so that different sites never share a folder.
+        grid = {**over, **{key: [value] for key, value in placed.items()}}
+        recorded = load_recorded_run(run, saved, grid)
         target = target or run / "retimed"
-        points = use_existing_folder_names(expand_grid(saved, over), target)
+        points = use_existing_folder_names(expand_grid(saved, grid), target)
         for point in points:
             check_overlap_source(point.scenario.overlap, launched)
         varies_bandwidth = "network.bandwidth" in over
@@ -156,7 +168,7 @@ def retime_run(
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
             link_bytes.append({f"network.{key}": priced.count_steady_link_bytes(key) for key in changed})
             steady_means.append(priced.summarize_steady_steps())
-        notes = []
+        notes = [describe_sites(points[0].scenario)] if sites else []
         if varies_bandwidth and explained:
             durations = [
                 (point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(points, rows, strict=True)
