@@ -252,7 +252,7 @@ def test_sizes_that_do_not_fit_are_refused_with_those_that_do(topology: Topology
         (Torus, {"dims": [4, 0]}, "dims"),
         (Wan, {}, "regions"),
         (Wan, {"regions": {}}, "regions"),
-        (Wan, {"regions": {"a": 1, "b": 1}, "bandwidths": [[None, 1]]}, "bandwidths .*1 rows.*2 regions"),
+        (Wan, {"regions": {"a": 1, "b": 1}, "bandwidths": [[None, 1]]}, "bandwidths .*1 rows.*2 sites"),
         (Wan, {"regions": {"a": 1, "b": 1}, "latencies": [[None, 1], [1, 0]]}, "latencies from 'b' to itself"),
         (
             Wan,

@@ -260,7 +260,7 @@ def refused(capsys: pytest.CaptureFixture[str], *arguments: Any) -> str:
 @pytest.mark.parametrize(
     ("option", "fragments"),
     [
-        (None, ["no settings", "--over network.bandwidth="]),
+        (None, ["no settings", "such as network.bandwidth="]),
         ("--set=seed=1", ["seed: retiming", "simdist run --set seed="]),
         ("--over=optimizer.lr=0.1,0.2", ["optimizer.lr: retiming"]),
         ("--set=mesh.shards=2", ["mesh.shards: "]),
