@@ -112,7 +112,7 @@ def import_run(scenario: Scenario) -> ImportedRun:
         **times.summarize(),
         **dict.fromkeys(("wall_seconds", "params_sha256", "peak_rss_bytes")),
         "global_batch": recorded.global_batch,
-        "imported_losses": {"file": curve.name, "sha256": curve.sha256, "run": curve.run, "columns": curve.columns},
+        "imported_losses": curve.describe_source(),
         "repetition": repetition._asdict(),
         "notes": notes,
     }
@@ -130,8 +130,13 @@ def describe_batch(scenario: Scenario, micro_batch: tuple[int, str]) -> str:
 def _read_curve(scenario: Scenario, task: Task) -> LossCurve:
     assert scenario.losses is not None
     batch = count_global_batch(scenario, task.counted[0])
+    sequences = getattr(scenario.workload, "batch", None)
+    samples = count_global_batch(scenario, sequences) if isinstance(sequences, int) else None
+    options = scenario.losses.model_dump(exclude={"file", "steps"})
     try:
-        return read_loss_curve(scenario.losses.file, batch, **scenario.losses.model_dump(exclude={"file", "steps"}))
+        return read_loss_curve(
+            scenario.losses.file, batch, samples_per_step=samples, accumulate=scenario.accumulate, **options
+        )
     except BatchMismatchError as error:
         accumulate, left = divmod(round(error.tokens_per_step) * scenario.accumulate, batch)
         advice = f"--set accumulate={accumulate}" if accumulate and not left else "workload.batch and workload.context"

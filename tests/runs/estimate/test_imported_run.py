@@ -83,6 +83,17 @@ def test_the_folder_records_the_file_and_leaves_unlogged_steps_empty(pair):
         _ = run.parameters
 
 
+def test_samples_are_read_with_the_advised_batch(tmp_path):
+    file = tmp_path / "Train_Samples_train_loss.csv"
+    file.write_text("step,train_loss\n0,4\n16,3\n32,2\n")
+    settings = {"workload.depth": 1, "workload.batch": 2, "mesh.shards": 2}
+    with pytest.raises(InputError, match=r"samples.*--set accumulate=4"):
+        simdist.plan("gpt2-124m", settings, losses=file, out=tmp_path / "out")
+    summary = simdist.plan("gpt2-124m", {**settings, "accumulate": 4}, losses=file, out=tmp_path / "out").summary
+    assert summary["steps"] == 3
+    assert "16 samples per step" in summary["imported_losses"]["reading"][0]
+
+
 def test_the_folder_of_a_sweep_is_planned_again_with_each_methods_curve(pair, tmp_path):
     again = simdist.plan(str(pair), out=tmp_path / "again")
     assert [run.summary for run in again] == [run.summary for run in simdist.load(pair)]
