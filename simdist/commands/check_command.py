@@ -25,6 +25,7 @@ from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
+from simdist.workloads.data.record_batches import RecordBatches
 
 if TYPE_CHECKING:
     from simdist.schedules import Job
@@ -99,12 +100,15 @@ def check_scenario(scenario: Scenario) -> str:
     sizes = [math.prod(param.shape) for unit in task.units for param in unit.params]
     mesh = scenario.mesh
     codecs_used = ", ".join(f"{kind} {codec}" for kind, codec in scenario.codecs.items())
+    data = getattr(task, "_data", None)
+    labels, notes = data.survey(job.notes) if isinstance(data, RecordBatches) else ([], list(job.notes))
     lines = [
         f"# workers: {scenario.workers} ({mesh.shape})",
         f"# codecs: {codecs_used}",
         f"# parameters: {sum(sizes):,} in {len(sizes)} tensors and {len(task.units)} units",
         *(f"#   {line}" for line in _parameter_table(task, job)),
-        *(f"# note: {note}" for note in job.notes),
+        *(f"# {line}" for line in labels),
+        *(f"# note: {note}" for note in notes),
     ]
     return scenario.to_yaml() + "\n".join(lines)
 

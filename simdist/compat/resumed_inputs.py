@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.compat.checkpoint_manifests import MIGRATION_FILE, OLD_FORMATS, read_original_scenario
+from simdist.compat.record_runs import LABELS_NOTE, adopt_weighting, keeps_equal_weights, matches_old_records_hash
 from simdist.compat.scenario_comparison import _adopt, add_recent_keys, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.transformers_runs import find_model_overrides, pin_model, unpin_model
@@ -35,6 +36,8 @@ def find_former_defaults(run: Path, wanted: Mapping[str, Any]) -> dict[str, Any]
     basis is on.
     """
     original, pinned = read_original_scenario(run), find_model_overrides(run, wanted)
+    if keeps_equal_weights(run, wanted):
+        pinned["workload.average_tokens"] = False
     if original is None:
         return pinned
     aligned, now = flatten_config(align_scenario(original, wanted, defaults=True)), flatten_config(wanted)
@@ -53,7 +56,16 @@ def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) 
     aligned = copy.deepcopy(align_scenario(saved, wanted, defaults=True))
     if (original := read_original_scenario(run)) is not None:
         _adopt(aligned, original, [wanted], defaults=True)
-    return unpin_model(aligned, wanted)
+    return adopt_weighting(run, unpin_model(aligned, wanted), wanted)
+
+
+def explain_old_hash(
+    run: Path, workload: Mapping[str, Any], task: object, environment: Mapping[str, Any]
+) -> str | None:
+    """Return a note if a run's data is unchanged, although its release gave it another hash than ``task`` has."""
+    if matches_old_records_hash(run, task, environment):
+        return LABELS_NOTE
+    return CORPUS_NOTE if matches_old_corpus_hash(workload, environment.get("data_sha256")) else None
 
 
 def matches_old_corpus_hash(workload: Mapping[str, Any], sha256: str | None) -> bool:
@@ -76,7 +88,7 @@ def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> d
     """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
     saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
     if checkpoint.format not in OLD_FORMATS:
-        return add_recent_keys(saved)
+        return adopt_weighting(checkpoint.folder.parent.parent, add_recent_keys(saved), current)
     # These keys can change on resume, so their current values say nothing about the completed steps.
     return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
 

@@ -23,6 +23,7 @@ from simdist.parallelism.closure import StepClosure
 from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
+from simdist.parallelism.label_weights import weigh_labels
 from simdist.parallelism.layout import Values
 from simdist.parallelism.local_step import GradientHook as GradientHook
 from simdist.parallelism.local_step import GradientRule, GradientTransform, apply_rules
@@ -228,6 +229,7 @@ class Replica(ReplicaEvaluation):
         memories, buffers = state.memories, state.buffers
         for transform in job.transforms:
             await transform.simulate(worker, self.layout)
+        weights = await weigh_labels(job, worker, step, data_shard)
         is_regular = type(self) is Replica and job.task.scale_costs is None  # an override may treat each differently
         rounds = RepeatedLoop(worker, is_regular and job.sync_every)
         resident: dict[str, Any] = {}
@@ -257,7 +259,7 @@ class Replica(ReplicaEvaluation):
                 if gradients is None:
                     # Parameters do not change until the update, so the first gather serves all micro-batches.
                     mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
-                    objective = job.objective(step, micros, data_shard, counts_unlabeled=True)
+                    objective = weights.apply(job.objective(step, micros, data_shard, counts_unlabeled=True))
                     gradients = await differentiate(worker, objective, full, {**buffers, **mutable_params})
                     packed = self.packed(gradients, worker)
                     gradients.release()

@@ -121,6 +121,14 @@ def _times_buffers(scenario: Mapping[str, Any]) -> bool:
     return timed and _may_have_buffers(scenario)
 
 
+def _may_have_records(scenario: Mapping[str, Any]) -> bool:
+    return _get_name(scenario, "workload") == "transformers" and ":" in scenario["workload"].get("corpus", "")
+
+
+def _trains_module(scenario: Mapping[str, Any]) -> bool:
+    return bool(_get_name(scenario, "workload") == "module")
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
@@ -133,6 +141,8 @@ CORRECTIONS = (
     Correction(4, "robust aggregation covers model buffers", _aggregates_buffers),
     Correction(4, "model buffers take time to send, which can reorder a server's messages", _times_buffers),
     Correction(4, "stacked workers whose batches are views of a dataset share a pass", _stacks_own_task),
+    Correction(5, "fine-tuning records are labeled by their turns, and their losses are per token", _may_have_records),
+    Correction(5, "a module's validation loss is per label and includes a partial batch", _trains_module),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

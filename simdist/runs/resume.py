@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from simdist.compat.resumed_inputs import CORPUS_NOTE, find_former_defaults, matches_old_corpus_hash
+from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.results.io.checkpoints import CheckpointManager
@@ -124,13 +124,13 @@ def resume_locked(
         job, pricer = prepare_run(scenario)
     task = job.task
     recorded = environment.get("data_sha256")
-    if recorded != task.data_hash and not matches_old_corpus_hash(scenario.to_dict()["workload"], recorded):
-        raise InputError(
-            f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
-            f"{task.data_hash[:16]}); expected the same files, or a new run"
-        )
     if recorded != task.data_hash:
-        job = replace(job, notes=(*job.notes, CORPUS_NOTE))
+        if (note := explain_old_hash(folder, scenario.to_dict()["workload"], task, environment)) is None:
+            raise InputError(
+                f"got {str(folder)!r}, whose data has changed since the run started (sha256 {str(recorded)[:16]}, now "
+                f"{task.data_hash[:16]}); expected the same files, or a new run"
+            )
+        job = replace(job, notes=(*job.notes, note))
         environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
     environment = update_partition_record(scenario, task, environment)
     if summary.get("steps") == 0 and CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:

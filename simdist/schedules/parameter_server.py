@@ -11,6 +11,7 @@ from torch import Tensor
 
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
+from simdist.parallelism.label_weights import weigh_labels
 from simdist.parallelism.pipeline.passes import PipelineStep
 from simdist.parallelism.replica import TRAINING_FEATURES, Replica, WorkerState
 from simdist.parallelism.worker_state import StepGradients
@@ -57,7 +58,8 @@ class UnshardedPasses:
                 await self.simulate(worker, job.batch_costs.select(worker, step, micro, data_shard))
         params = {p.name: job.precision.computing(local[p.name]) for unit in job.task.units for p in unit.params}
         mutable = {name: params[name] for name in job.task.buffers() if name not in buffers}
-        objective = job.objective(step, self.micros, data_shard, counts_unlabeled=True)
+        weights = await weigh_labels(job, worker, step, data_shard)
+        objective = weights.apply(job.objective(step, self.micros, data_shard, counts_unlabeled=True))
         return worker.ops.gradients(objective, params, buffers | mutable)
 
 

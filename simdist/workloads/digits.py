@@ -17,7 +17,7 @@ from simdist.program.forward_segment import ForwardSegment
 from simdist.program.random import normal
 from simdist.settings import AbsolutePath, NonNegativeInt, PositiveInt
 from simdist.workloads.data.idx import IMAGE_SIZE, read_images
-from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, list_classes
+from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, list_classes, review_unused
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.split import TensorBatches
 from simdist.workloads.flops import count_flops
@@ -77,7 +77,11 @@ class Digits(Workload):
         examples = TensorBatches(
             (images, labels), VALIDATION_FRACTION, self.validation_batches, self.batch, seed, dtype, device
         )
-        return DigitsTask(self, examples, seed, dtype, device, classes)
+        task = DigitsTask(self, examples, seed, dtype, device, classes)
+        if self.images is not None:
+            folder = Path(self.images)
+            task.notes = review_unused(folder, find_image_splits(folder)[:1])
+        return task
 
 
 class DigitsTask(Task):

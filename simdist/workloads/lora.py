@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import re
+import copy
+import dataclasses
+import json
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, ConfigDict, Field, model_validator
 from torch import Tensor, nn
 
 from simdist.errors import InputError, format_install_command
@@ -21,7 +24,9 @@ _ALL_LINEAR = "all-linear"
 
 
 class LoRA(Settings):
-    """Low-rank adapters on a frozen model; needs the extra ``peft``. The names of PEFT's ``LoraConfig`` also work.
+    """Low-rank adapters on a frozen model; needs the extra ``peft``.
+
+    The keys of PEFT's ``LoraConfig`` also work, such as ``r``, ``bias``, ``use_rslora`` and ``target_parameters``.
 
     Attributes:
         rank: Rank of each adapter.
@@ -32,11 +37,25 @@ class LoRA(Settings):
         modules_to_save: Name endings of layers that are trained in full and saved with the adapter, such as a new head.
     """
 
+    model_config = ConfigDict(extra="allow")
+
     rank: PositiveInt = 8
     alpha: PositiveFloat = 8.0
     dropout: Annotated[float, Field(ge=0, lt=1)] = 0.0
     target_modules: tuple[str, ...] | str = _ALL_LINEAR
     modules_to_save: tuple[str, ...] = ()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _translate_peft_keys(cls, data: Any) -> Any:
+        if not isinstance(data, Mapping):
+            return data
+        return {_SYNONYMS.get(key, key): x for key, x in data.items() if (key, x) != ("modules_to_save", None)}
+
+    @property
+    def _keeps_base(self) -> bool:
+        """Whether the base model keeps its weights, from which initializations such as PiSSA subtract the adapter."""
+        return (self.model_extra or {}).get("init_lora_weights", True) in (True, False, "gaussian", "orthogonal")
 
     def wrap(
         self, module: nn.Module, seed: int, task_type: str | None = None, revision: str | None = None
@@ -48,7 +67,7 @@ class LoRA(Settings):
             revision: The base model's revision, for the adapter's configuration.
 
         Raises:
-            InputError: If PEFT is not installed, or a name matches no layer that it supports.
+            InputError: If PEFT is not installed, rejects a setting, or finds no layer for a name.
         """
         try:
             import peft
@@ -62,44 +81,68 @@ class LoRA(Settings):
         targets = self.target_modules
         if isinstance(targets, str) and targets.isidentifier():
             targets = (targets,)
-        _check_names(module, "target_modules", () if isinstance(targets, str) else targets)
-        _check_names(module, "modules_to_save", self.modules_to_save)
-        config = peft.LoraConfig(
-            r=self.rank,
-            lora_alpha=self.alpha,
-            lora_dropout=self.dropout,
-            target_modules=targets if isinstance(targets, str) else list(targets),
-            modules_to_save=list(self.modules_to_save) or None,
-            task_type=task_type,
-        )
+        options = {
+            "r": self.rank,
+            "lora_alpha": self.alpha,
+            "lora_dropout": self.dropout,
+            "target_modules": targets if isinstance(targets, str) else list(targets),
+            "modules_to_save": list(self.modules_to_save) or None,
+            "task_type": task_type,
+        }
+        extra = {key: x for key, x in (self.model_extra or {}).items() if x is not None}
+        _check_keys(extra, [field.name for field in dataclasses.fields(peft.LoraConfig)], task_type)
+        layers = dict(module.named_modules())
+        _check_names(layers, "modules_to_save", self.modules_to_save)
         try:
             with seed_global_rngs(f"{seed}/lora"), warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it for GPT-2's Conv1D
+                config = peft.LoraConfig(**(options | copy.deepcopy(extra)))
                 wrapped: nn.Module = peft.get_peft_model(
                     module, config, autocast_adapter_dtype=False, revision=revision
                 )
-        except (ValueError, TypeError, re.error) as error:
+        except Exception as error:  # PEFT raises many types for bad values
+            given = f": got {extra} for" if extra else ".target_modules: got"
             raise InputError(
-                f"workload.lora.target_modules: got {self.target_modules!r}, which PEFT rejects "
-                f"({' '.join(str(error).split())[:300]}); expected names of linear, embedding or convolution layers"
+                f"workload.lora{given} {self.target_modules!r}, which PEFT rejects "
+                f"({' '.join(str(error).split())[:300]}); expected a valid LoraConfig for the layers "
+                f"{_list_layers(layers)}"
             ) from error
+        if not isinstance(targets, str):
+            # PEFT removes the names that it translates, such as those of fused experts.
+            kept = _find_peft_model(wrapped).active_peft_config.target_modules or ()
+            _check_names(layers, "target_modules", [name for name in targets if name in kept])
         return wrapped
 
 
-def _check_names(module: nn.Module, key: str, endings: tuple[str, ...]) -> None:
+def _check_keys(extra: Mapping[str, Any], known: Sequence[str], task_type: str | None) -> None:
+    """Reject unknown keys, and those with which PEFT would import a module, freeze the adapter or change the task."""
+    required = {"megatron_config": None, "inference_mode": False, **({"task_type": task_type} if task_type else {})}
+    for key, value in extra.items():
+        if key not in known:
+            nearest = get_close_matches(key, [*LoRA.model_fields, *known], 1, 0)[0]
+            raise InputError(
+                f"workload.lora: got the key {key!r}; expected one of PEFT's LoraConfig, such as {nearest}"
+            )
+        if value != required.get(key, value):
+            raise InputError(f"workload.lora.{key}: got {value!r}; expected {json.dumps(required[key])}")
+
+
+def _check_names(layers: Mapping[str, nn.Module], key: str, endings: Sequence[str]) -> None:
     """Reject a name that matches no layer, which PEFT ignores if another one matches."""
-    layers = dict(module.named_modules())
     for ending in endings:
         if not any(f".{name}".endswith(f".{ending}") for name in layers):
-            known = dict.fromkeys(name.rpartition(".")[2] for name, x in layers.items() if hasattr(x, "weight"))
-            raise InputError(f"workload.lora.{key}: got {ending!r}; expected a layer of the model: {', '.join(known)}")
+            raise InputError(
+                f"workload.lora.{key}: got {ending!r}; expected a layer of the model: {_list_layers(layers)}"
+            )
+
+
+def _list_layers(layers: Mapping[str, nn.Module]) -> str:
+    return ", ".join(dict.fromkeys(name.rpartition(".")[2] for name, x in layers.items() if hasattr(x, "weight")))
 
 
 def _expand(value: Any) -> Any:
     if isinstance(value, bool):
         return {} if value else None
-    if isinstance(value, Mapping):
-        return {_SYNONYMS.get(key, key): x for key, x in value.items()}
     return {"rank": value} if isinstance(value, int) else value
 
 

@@ -44,6 +44,9 @@ class TextObjective:
         self._options = {"use_cache": False}
         if not (takes_any or "use_cache" in parameters):
             self._options = {}
+        self._third_argument = "position_ids" if "position_ids" in parameters else None
+        if self._has_encoder:
+            self._third_argument = "attention_mask"
         self._shifts = not self._has_encoder
         if not on_meta:
             self._probe(model, name, max(2, min(context, _PROBE_LENGTH)))
@@ -65,9 +68,22 @@ class TextObjective:
 
     def to_masked_arguments(self, batch: tuple[Tensor, ...]) -> dict[str, Any]:
         """Like :meth:`to_arguments`, for records: some targets are ignored, including a causal model's last one."""
-        tokens, targets, *mask = (x.contiguous() for x in batch)
+        tokens, targets, *third = (x.contiguous() for x in batch)
         labels = F.pad(targets[:, :-1], (1, 0), value=IGNORED_LABEL) if self._shifts else targets
-        return {"input_ids": tokens, "labels": labels, **({"attention_mask": mask[0]} if mask else {}), **self._options}
+        extra = {self._third_argument: third[0]} if third and self._third_argument else {}
+        return {"input_ids": tokens, "labels": labels, **extra, **self._options}
+
+    def review_packing(self, model: Any) -> tuple[str, ...]:
+        """Return a note unless ``position_ids`` keep the examples of a packed record from seeing each other."""
+        if self._third_argument == "position_ids":
+            tokens = torch.tensor([[1, 1, 3, 4], [2, 2, 3, 4]])
+            positions = torch.tensor([[0, 1, 0, 1]] * 2)
+            with torch.no_grad(), seed_global_rngs("probe"):
+                logits = model.eval()(input_ids=tokens, position_ids=positions, **self._options).logits
+            model.train()
+            if torch.allclose(logits[0, 2:], logits[1, 2:], rtol=1e-5, atol=1e-6):
+                return ()
+        return ("this model does not separate packed examples by position_ids, so each sees the earlier ones",)
 
     def _probe(self, model: Any, name: str, length: int) -> None:
         """Find out whether the model shifts its labels, and check that it cannot see future tokens."""

@@ -33,7 +33,7 @@ from simdist.workloads.data.corpus import (
     tokenize_corpus,
 )
 from simdist.workloads.data.record_batches import RecordBatches
-from simdist.workloads.data.records import load_records
+from simdist.workloads.data.records import holds_records, load_records
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.gpu_kernels.review import review_model
@@ -105,10 +105,13 @@ class Transformers(Workload):
         lora: Low-rank adapters to train in place of the weights: a rank, or ``{rank, alpha, target_modules, ...}``.
         metrics: Function of (logits, targets) of all validation sequences that returns a number or a dict of numbers,
             recorded as ``val_NAME``. Targets are already shifted, and -100 where there is no label.
+        average_tokens: Whether the loss on records is the mean over all labeled tokens of a step, as in transformers'
+            Trainer. If false, it is the mean of the micro-batches' losses, as in DDP, which needs no collective.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
     saves_model: ClassVar[bool] = True
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"average_tokens"})
     # The remaining ModuleSettings are fixed for language models.
     loss: ClassVar[None] = None
     target: ClassVar[None] = None
@@ -136,6 +139,7 @@ class Transformers(Workload):
     partition: PartitionSetting = None
     lora: LoRASetting = None
     metrics: CallablePath | None = None
+    average_tokens: bool = True
     _stored: _StoredConfig = PrivateAttr(_StoredConfig())
 
     @model_validator(mode="after")
@@ -187,6 +191,8 @@ class Transformers(Workload):
         objective = TextObjective(module, self.model, self.context)
         check_module(module, self.model, dtype)
         model_notes = tuple(self._iter_notes(config, module))
+        if isinstance(text, RecordBatches) and text.is_packed:
+            model_notes += objective.review_packing(module)
         local = LocalExperts(module, config, experts) if experts > 1 else None
         if self.lora is not None:
             task_type = "SEQ_2_SEQ_LM" if config.is_encoder_decoder else "CAUSAL_LM"
@@ -195,6 +201,7 @@ class Transformers(Workload):
         shapes, notes = review_model(module, local.config if local else config, self.context)
         data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
         data.notes += (*model_notes, *notes)
+        has_records = holds_records(self.corpus, self.format, self.field) if text is None else data is text
         task = ModuleTask(
             self,
             module,
@@ -205,8 +212,10 @@ class Transformers(Workload):
             save_tokenizer=save_tokenizer,
             shapes=shapes,
             find_target=itemgetter(1),
+            weighs_labels=self.average_tokens and has_records,
         )
-        task.saves_adapter_only = self.lora is not None and self.pretrained and not task.buffers()
+        keeps_base = self.lora is not None and self.lora._keeps_base
+        task.saves_adapter_only = keeps_base and self.pretrained and not task.buffers()
         task.differs_from_plan = data.may_vary
         if local is not None:
             local.describe(task, module)

@@ -20,7 +20,7 @@ from simdist.workloads.callables import (
 )
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
-from simdist.workloads.data.image_folder import ImageFolder, find_image_splits
+from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, review_unused
 from simdist.workloads.data.padding import TokenCollator
 from simdist.workloads.data.windows import VALIDATION_BATCH
 from simdist.workloads.lora import LoRASetting
@@ -190,6 +190,11 @@ class ModuleWorkload(Workload):
         dataset = self._load_dataset(loan, source, "dataset")
         fraction = self.validation_fraction if held_out is None else 0.0
         training = data(dataset, source, take=self.examples, validation_fraction=fraction)
+        if _is_folder(self.dataset):
+            folders = [
+                Path(x.removeprefix(_FOLDER_PREFIX)) for x in (self.dataset, source, held_out) if x and _is_folder(x)
+            ]
+            training.notes += review_unused(folders[0], folders[1:])
         validation_data = None
         if held_out is not None:
             dataset = self._load_dataset(loan, held_out, "validation", getattr(dataset, "classes", None))

@@ -34,6 +34,7 @@ from simdist.workloads.tensor_split import TensorSplit
 
 if TYPE_CHECKING:
     from simdist.workloads.data.shards import DataShards
+    from simdist.workloads.label_counts import LabelCounter
     from simdist.workloads.partition import Partition
 
 Role = Literal["matrix", "embedding", "head", "vector"]
@@ -157,6 +158,7 @@ class Task(LegacyTask, ABC):
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
         _expert_split: The same under expert parallelism.
+        _label_counter: Gives the weight of a micro-batch in a step, or is None for equal weights.
     """
 
     units: tuple[Unit, ...]
@@ -175,6 +177,7 @@ class Task(LegacyTask, ABC):
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
     _expert_split: ExpertSplit | None = None
+    _label_counter: LabelCounter | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False

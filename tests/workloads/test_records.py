@@ -1,6 +1,7 @@
 """Fine-tuning records, LoRA adapters and the cache of tokens."""
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -8,6 +9,7 @@ import pytest
 import torch
 
 import simdist
+from simdist.commands.check_command import check_scenario
 from simdist.errors import InputError
 from simdist.workloads import ModuleWorkload, Transformers
 from simdist.workloads.data import token_cache
@@ -22,6 +24,15 @@ pytestmark = pytest.mark.slow  # transformers takes seconds to import
 CPU = torch.device("cpu")
 TURNS = [{"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, "abab", strict=True)]
 TEMPLATE = "{% for m in messages %}<{{ m.role[0] }}>{{ m.content }};{% endfor %}{{ '<a>' if add_generation_prompt }}"
+LLAMA = {
+    "hidden_size": 8,
+    "intermediate_size": 8,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "head_dim": 4,
+    "initializer_range": 0.3,
+}
 PAIR = {"prompt": "NA", "completion": "007"}
 
 
@@ -52,6 +63,7 @@ def decode(batch):
         ({"conversations": [{"from": x, "value": "c"} for x in ("human", "gpt")]}, TEMPLATE, ("<u>c;<a>c;", "c;")),
         (PAIR, TEMPLATE, ("<u>NA;<a>007;", "007;")),
         (PAIR, None, ("NA007", "007")),
+        (PAIR | {"history": [["a", "b"]], "system": "s"}, TEMPLATE, ("<s>s;<u>a;<a>b;<u>NA;<a>007;", "b;007;")),
         ({"input_ids": [*b"_abc"], "attention_mask": [0, 1, 1, 1]}, None, ("abc", "bc")),
         ({"input_ids": [*b"abc"], "labels": [-100, -100, 99]}, None, ("abc", "c")),
     ],
@@ -84,6 +96,8 @@ def test_file_names_define_splits_and_fields_define_shards(tmp_path):
     [
         ({"messages": ["hi"]}, 8, "line 10.*'hi'"),
         ({"input_ids": [1, 300]}, 8, "line 10.*300"),
+        ({"input_ids": [1, 2], "position_ids": [0]}, 8, r"line 10.*position_ids \[0\]"),
+        ({"conversations": [{"from": "function_call", "value": "f()"}]}, 8, r"line 10.*function_call 'f\(\)'"),
         (PAIR, 2, "context: got 2"),
     ],
 )
@@ -105,7 +119,7 @@ def test_loss_equals_that_of_the_unpadded_record(model, config, inputs, labels, 
     task = workload.build(0, torch.float32, CPU)
     scores = task.score(task.initial(), {}, task.validation)
     expected = task.module.eval()(input_ids=torch.tensor([[*inputs]]), labels=torch.tensor([labels])).loss.item()
-    assert scores == {"loss": (pytest.approx(expected, rel=1e-5), 1), "labels": (3, 1), "rows": (1, 1)}
+    assert scores == {"loss": (pytest.approx(3 * expected, rel=1e-5), 3), "labels": (3, 1), "rows": (1, 1)}
     assert all(param.trained == ("lora_" in param.name) for unit in task.units for param in unit.params)
 
 
@@ -123,9 +137,57 @@ def test_users_peft_model_on_tokenized_lists_saves_its_adapter(tmp_path):
     assert all(torch.equal(x, run.parameters[name]) and (x != 1).any() for name, x in adapter.items())
 
 
-def test_lora_rejects_a_misspelled_layer_among_others():
-    with pytest.raises(InputError, match=r"workload\.lora\.target_modules: got 'vproj'"):
-        simdist.workloads.LoRA(target_modules=("q_proj", "vproj")).wrap(user.llama(), 0)
+@pytest.mark.parametrize(
+    ("keys", "match"),
+    [
+        ({"target_modules": ("q_proj", "vproj")}, "target_modules: got 'vproj'"),
+        ({"rnak": 2}, "'rnak'.*rank"),
+        ({"bias": "some"}, "'bias': 'some'"),
+        ({"task_type": "SEQ_CLS"}, "task_type: got 'SEQ_CLS'"),
+        ({"megatron_config": {"a": 1}}, "megatron_config: got {'a': 1}"),
+    ],
+)
+def test_lora_rejects_bad_settings(keys, match):
+    with pytest.raises(InputError, match=rf"workload\.lora.*{match}"):
+        simdist.workloads.LoRA(**keys).wrap(user.llama(), 0, "CAUSAL_LM")
+
+
+def test_lora_passes_keys_and_expert_names_to_peft():
+    lora = {"r": 4, "use_rslora": True, "bias": "none", "target_modules": ["q_proj", "gate_proj", "up_proj"]}
+    config = LLAMA | {"moe_intermediate_size": 8, "num_experts": 2, "num_experts_per_tok": 1}
+    stored = Transformers(model="qwen3_moe", config=config, context=8, lora=lora).model_dump()
+    model = Transformers(**stored).build(0, torch.float32, CPU).module
+    assert model.active_peft_config.use_rslora
+    assert any("experts" in name and x.requires_grad for name, x in model.named_parameters())
+
+
+@pytest.mark.parametrize(
+    "packing", [{"position_ids": [0, 1, 2] * 2}, {"seq_lengths": [3, 3]}, {"attention_mask": [1, 1, 1, 2, 2, 2]}]
+)
+def test_packed_examples_have_the_loss_of_separate_ones(packing, tmp_path):
+    corpus = write(tmp_path / "data.jsonl", [{"input_ids": [5, 6, 7, 8, 9, 10], **packing}] * 10)
+    task = Transformers(model="llama", config=LLAMA, corpus=corpus).build(0, torch.float32, CPU)
+    rows = torch.arange(5, 11).view(2, 3)
+    torch.testing.assert_close(task.loss(task.initial(), task.batch(0, 1)), task.module(rows, labels=rows).loss)
+    assert "position_ids" not in str(task.notes)
+
+
+def test_rare_defects_unused_fields_and_partial_validation_are_noted(tmp_path):
+    rare = {"messages": [TURNS[0], TURNS[1] | {"thinking": "hm"}], "context": "c"}
+    notes = str(read(write(tmp_path / "data.jsonl", [{"messages": TURNS}] * 999 + [rare]), TEMPLATE).notes)
+    assert re.search(r"reasoning of the role 'assistant' [^)]*line 1000", notes)
+    assert "fields of the records: context" in notes
+    assert "8 of 100 examples" in notes
+
+
+def test_check_shows_the_labels(tmp_path):
+    corpus = write(tmp_path / "data.jsonl", [PAIR] * 9 + [PAIR | {"prompt": "p" * 12}])
+    write(tmp_path / "val.jsonl", [PAIR] * 10)
+    workload = Transformers(model="llama", config=LLAMA, corpus=corpus.removesuffix("data.jsonl"), context=8)
+    text = check_scenario(simdist.Scenario(workload=workload, steps=1, optimizer={"name": "sgd", "lr": 0.1}))
+    assert "95.0% labeled, 5.0% cut off, 5.0% dropped" in text
+    assert f"tokens: 110; {57 / 110:.1%} labeled, {7 / 110:.1%} cut off" in text
+    assert "context  'NA'\n#   LABELED  '007'" in text
 
 
 def test_text_is_tokenized_again_only_after_a_change_or_damage(tmp_path, monkeypatch):

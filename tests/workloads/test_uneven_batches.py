@@ -10,6 +10,8 @@ import torch
 import simdist
 from simdist.errors import InputError
 from simdist.runs.builders import build_engine, build_job, build_task
+from simdist.workloads.data.image_folder import review_unused
+from simdist.workloads.data.split import split_indices
 from simdist.workloads.module_adapter.empty_means import skip_empty_means
 from tests.workloads import user_tuning as user
 
@@ -55,6 +57,27 @@ def test_reported_losses_are_means_over_batches_with_labels(changes, tmp_path):
     losses = run.steps["train_loss"].dropna()
     assert len(losses)
     np.testing.assert_allclose([*losses, run.summary["final_val_loss"]], math.log(8), rtol=1e-6)
+
+
+def test_validation_is_per_label_and_unequal_counts_are_noted():
+    task = build_task(scenario(validation="sequences"))
+    total, count = task.score(task.initial(), {}, task.validation)["loss"]
+    inputs, labels = user.pad(list(user.sequences()))
+    assert total / count == pytest.approx(user.token_loss(task.module(inputs), labels).item(), rel=1e-6)
+    assert "equal weights" in str(task.notes)
+
+
+@pytest.mark.parametrize("count", [1, 9, 15, 16, 300])
+def test_validation_covers_every_example(count):
+    assert sorted(torch.cat(split_indices(count, 1, 100)[1]).tolist()) == [*range(count)]
+
+
+@pytest.mark.parametrize("unused", ["val", "test/cat"])
+def test_unused_image_folder_is_noted(unused, tmp_path):
+    for folder in ("train/cat", unused):
+        (tmp_path / folder).mkdir(parents=True)
+    (note,) = review_unused(tmp_path, [tmp_path / "train"])
+    assert str(tmp_path / unused.removesuffix("/cat")) in note
 
 
 def test_validation_without_any_label_is_rejected():

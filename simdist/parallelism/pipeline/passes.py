@@ -18,6 +18,7 @@ from torch import Tensor
 from simdist.errors import RunError
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.job import Job
+from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline import tied_weights
@@ -114,6 +115,7 @@ class StagePasses:
         """
         job, stage, link, waiting = self.job, self.stage, options.link or self._link, options.waiting
         stage.split.release_initial()
+        weights = await weigh_labels(job, worker, step, data_shard) if stage.is_last else LabelWeights()
         count, own = job.accumulate, await self._gather(worker, local)
         like = next(iter(own.values()))
         horizon = count * (step if options.flushes else job.steps)
@@ -173,9 +175,10 @@ class StagePasses:
             else:
                 result = self._compute(params, saved["buffers"], tuple(saved["inputs"]), micro, like)
             if stage.is_last and not like.is_meta:
-                loss = loss + (result.outputs[0] / count).to(loss.dtype)
-                unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
-                output_grads = (torch.ones_like(result.outputs[0]) / count,)
+                weighted = weights.scale(result.outputs[0], micro)
+                loss = loss + (weighted / count).to(loss.dtype)
+                unlabeled += bool(job.told) and is_unlabeled(weighted)
+                output_grads = (weights.scale(torch.ones_like(weighted), micro) / count,)
             input_grads = self._accumulate(total, *result.backward(output_grads))
             del result, saved
             if stage.previous is not None and stage.previous.differentiated:

@@ -71,6 +71,7 @@ class StageTask(Task):
         self.examples, self.data_shards, self.tensor_split = whole.examples, whole.data_shards, whole.tensor_split
         self.scale_costs = whole.scale_costs
         self._expert_split = whole._expert_split
+        self._label_counter = whole._label_counter
 
     @property
     def is_last(self) -> bool:

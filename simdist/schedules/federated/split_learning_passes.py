@@ -9,6 +9,7 @@ from torch import Tensor
 
 from simdist.parallelism import Values
 from simdist.parallelism.job import Job
+from simdist.parallelism.label_weights import weigh_labels
 from simdist.parallelism.pass_order import SegmentPass, compute_backward, compute_forward
 from simdist.parallelism.pipeline.links import Direction, StageLink, name_boundary
 from simdist.parallelism.pipeline.passes import PipelineStep, StageGradients
@@ -83,6 +84,7 @@ class SidePasses:
         like, count = next(iter(params.values())), job.accumulate
         client = link.client if isinstance(link, CutLink) else worker.index
         assert client is not None
+        weights = await weigh_labels(job, worker, step, data_shard, client)
         slots = range(client * count, (client + 1) * count)
         batches = [None if like.is_meta else self._side.worker_batch(slot, count, step, data_shard) for slot in slots]
         micros = [MicroBatch(batch, RngKey(slot, step)) for slot, batch in zip(slots, batches, strict=True)]
@@ -107,9 +109,10 @@ class SidePasses:
                 result = self._run_forward(stage, params, buffers, inputs, micro)
                 buffers = buffers | result.buffers
                 if stage.is_last:
-                    loss = loss + (result.outputs[0].sum() / count).to(loss.dtype)
-                    unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
-                    await run_backward(stage, result, micro, (torch.ones_like(result.outputs[0]) / count,))
+                    weighted = weights.scale(result.outputs[0], micro)
+                    loss = loss + (weighted.sum() / count).to(loss.dtype)
+                    unlabeled += bool(job.told) and is_unlabeled(weighted)
+                    await run_backward(stage, result, micro, (weights.scale(torch.ones_like(weighted), micro) / count,))
                 else:
                     await link.send(worker, "activations", result.outputs, micro)
                     waiting += [(stage, result, micro)] if stage.differentiated else []

@@ -2,83 +2,106 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+from simdist.workloads.data.chat_messages import REASONING_KEYS, Message, normalize_messages, normalize_tools
+from simdist.workloads.data.chat_spans import NO_STOP, LabeledText, Span, locate_responses
+from simdist.workloads.data.chat_template import ChatTemplate, count_common_prefix
 from simdist.workloads.data.padding import IGNORED_LABEL
 from simdist.workloads.data.records import Conversation, Tokenized
 
-#: For a tokenizer without a template: one ``role: content`` line per message, and an end token after each response.
-DEFAULT_TEMPLATE = (
-    "{{ bos_token or '' }}{% for message in messages %}{{ message.role + ': ' + message.content }}"
-    "{% if message.tool_calls %}{{ message.tool_calls | tojson }}{% endif %}"
-    "{% if message.role == 'assistant' %}{{ eos_token or '' }}{% endif %}{{ '\\n' }}{% endfor %}"
-    "{% if add_generation_prompt %}assistant:{% endif %}"
-)
+#: The keys of a message that are read here, are checked with markers, or only identify it.
+_KNOWN_KEYS = {"role", "content", "from", "value", "weight", "tool_calls", "tool_call_id", "id", *REASONING_KEYS}
+_KNOWN_ROLES = ("system", "developer", "user", "assistant", "tool", "ipython")
 
 
-def tokenize_conversation(tokenizer: Any, conversation: Conversation) -> Tokenized:
-    """Return a conversation's tokens, labeled from the start of each response to the end of its turn."""
-    messages = conversation.messages
-    if tokenizer.chat_template is None:
-        prompt = f"{tokenizer.bos_token or ''}{messages[0]['content']}"
-        text = f"{prompt}{messages[1]['content']}{tokenizer.eos_token or ''}"
-        spans = [(len(prompt), len(text))]
-    else:
-        text = _render(tokenizer, conversation, len(messages))
-        spans = [
-            _locate_response(tokenizer, conversation, index, text)
-            for index in range(conversation.first_response, len(messages))
-            if messages[index]["role"] == "assistant" and messages[index].get("weight") != 0
-        ]
-    tokens = _encode(tokenizer, text)
-    labels = [IGNORED_LABEL] * len(tokens)
-    for span in spans:
-        # A token that joins the end of the prompt with the start of the response belongs to the response.
-        start, end = (_count_common(tokens, _encode(tokenizer, text[:offset])) for offset in span)
-        labels[start:end] = tokens[start:end]
-    return Tokenized(tokens, labels)
+class ChatTokenizer:
+    """Tokenizes conversations. Each result comes with the record's defects, as predicates of "records"."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        self._tokenizer = tokenizer
+        self._templates: dict[str, ChatTemplate] = {}
+
+    def tokenize(self, conversation: Conversation) -> tuple[Tokenized, set[str]]:
+        """Return a conversation's tokens, labeled from the start of each response through its stop token."""
+        if self._tokenizer.chat_template is None:
+            return self._label_tokens(self._join(*conversation.messages))
+        prompt = normalize_messages(conversation.messages[: conversation.first_response])
+        messages = prompt + normalize_messages(conversation.messages[conversation.first_response :])
+        tools = normalize_tools(conversation.tools)
+        template = self._select_template(tools)
+        responses = (turn for turn in range(len(prompt), len(messages)) if messages[turn]["role"] == "assistant")
+        turns = [turn for turn in responses if messages[turn].get("weight") != 0]
+        labeled = locate_responses(template, messages, tools, turns)
+        labeled.defects.update(_iter_defects(template, messages, tools))
+        return self._label_tokens(labeled)
+
+    def tokenize_for_encoder(self, conversation: Conversation) -> tuple[Tokenized, set[str]]:
+        """Return all before the last response as the tokens, and that response as the labels."""
+        messages = normalize_messages(conversation.messages)
+        last = max((index for index, message in enumerate(messages) if message["role"] == "assistant"), default=0)
+        if not last:
+            return Tokenized([], []), set()
+        prompt = messages[0]["content"]
+        if self._tokenizer.chat_template is not None:
+            tools = normalize_tools(conversation.tools)
+            prompt = self._select_template(tools).render(messages[:last], tools, prompts=True)
+        encoded = self._tokenizer(prompt, text_target=messages[last]["content"], verbose=False)
+        unused = (key for key in ("tool_calls", *REASONING_KEYS) if messages[last].get(key))
+        defects = {f"have {key} in the response, of which only the content is predicted" for key in unused}
+        return Tokenized(encoded["input_ids"], encoded["labels"]), defects
+
+    def _select_template(self, tools: Any) -> ChatTemplate:
+        source = self._tokenizer.get_chat_template(tools=tools)
+        if source not in self._templates:
+            self._templates[source] = ChatTemplate(self._tokenizer, source)
+        return self._templates[source]
+
+    def _join(self, question: Message, answer: Message) -> LabeledText:
+        stop = self._tokenizer.eos_token or ""
+        prompt = f"{self._tokenizer.bos_token or ''}{question['content']}"
+        text = f"{prompt}{answer['content']}{stop}"
+        return LabeledText(text, [Span(len(prompt), len(text), 1)], set() if stop else {NO_STOP})
+
+    def _label_tokens(self, labeled: LabeledText) -> tuple[Tokenized, set[str]]:
+        """Label the tokens that overlap a response, as transformers does."""
+        text, spans, defects = labeled
+        has_offsets = getattr(self._tokenizer, "is_fast", False)
+        encoded = self._encode(text, return_offsets_mapping=has_offsets)
+        tokens = list(encoded["input_ids"])
+        labels = [IGNORED_LABEL] * len(tokens)
+        if has_offsets:
+            ends = [span.end for span in spans]
+            for position, (start, end) in enumerate(encoded["offset_mapping"]):
+                index = bisect_right(ends, min(start, end - 1))  # the offsets of a space may be trimmed to its end
+                if index < len(spans) and end > spans[index].start:
+                    labels[position] = tokens[position]
+        else:
+            for span in spans:
+                start, end = (count_common_prefix(tokens, self._encode(text[:x])["input_ids"]) for x in span[:2])
+                labels[start:end] = tokens[start:end]
+        return Tokenized(tokens, labels), defects
+
+    def _encode(self, text: str, **options: bool) -> Any:
+        return self._tokenizer(text, add_special_tokens=False, verbose=False, **options)
 
 
-def tokenize_for_encoder(tokenizer: Any, conversation: Conversation) -> Tokenized:
-    """Return all before the last response as the tokens, and that response as the labels."""
-    messages = conversation.messages
-    last = max((index for index, message in enumerate(messages) if message["role"] == "assistant"), default=0)
-    if not last:
-        return Tokenized([], [])
-    prompt = messages[0]["content"] if tokenizer.chat_template is None else _render(tokenizer, conversation, last, True)
-    encoded = tokenizer(prompt, text_target=messages[last]["content"], verbose=False)
-    return Tokenized(encoded["input_ids"], encoded["labels"])
-
-
-def _locate_response(tokenizer: Any, conversation: Conversation, index: int, text: str) -> tuple[int, int]:
-    """Return the offsets in the rendered conversation ``text`` at which message ``index`` starts and its turn ends."""
-    before = _render(tokenizer, conversation, index, prompts=True) if index else ""
-    through = _render(tokenizer, conversation, index + 1)
-    start = _count_common(before, text)
-    if before and start == len(before) and text.startswith(through):
-        return start, len(through)
-    # Some templates render the last turn differently: they keep its reasoning, or add an end token.
-    content = conversation.messages[index]["content"].rpartition("</think>")[2].strip()
-    if not content or (found := text.find(content, start)) < 0:
-        return start, max(start, _count_common(through, text))
-    end = found + len(content)
-    return found, end + _count_common(through.rpartition(content)[2], text[end:])
-
-
-def _render(tokenizer: Any, conversation: Conversation, count: int, prompts: bool = False) -> str:
-    text: str = tokenizer.apply_chat_template(
-        conversation.messages[:count], tools=conversation.tools, tokenize=False, add_generation_prompt=prompts
-    )
-    return text
-
-
-def _encode(tokenizer: Any, text: str) -> list[int]:
-    return list(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
-
-
-def _count_common(first: Sequence[object], second: Sequence[object]) -> int:
-    """Return the length of the common prefix."""
-    return next(
-        (i for i, (a, b) in enumerate(zip(first, second, strict=False)) if a != b), min(len(first), len(second))
-    )
+def _iter_defects(template: ChatTemplate, messages: Sequence[Message], tools: Any) -> Iterator[str]:
+    """Describe the unused parts of a conversation that have no markers."""
+    if tools and template.render(messages, tools) == template.render(messages, [*tools, *tools]):
+        yield "have tools whose definitions the chat template omits"
+    for message in messages:
+        if message["role"] not in _KNOWN_ROLES:
+            yield f"have the unknown role {message['role']!r}, which gets no labels"
+        if message.get("weight", 1) not in (0, 1):
+            yield "have a weight other than 0 and 1, which counts as 1"
+        for key in message.keys() - _KNOWN_KEYS:
+            if key not in template.source and message[key] not in ("", []) and message["role"] != "tool":
+                yield f"have messages with the key {key!r}, which is ignored"
+        for call in message.get("tool_calls", ()):
+            if not isinstance(call["function"]["arguments"], dict):
+                yield "have tool calls whose arguments are not a JSON object"
+            elif "tool_calls" in template.source and not template.keeps_arguments:
+                yield "have tool calls whose arguments the chat template omits"

@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset, default_collate
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.workloads.data.dataset_items import as_sequence, copy_example, to_plain_containers
 from simdist.workloads.data.padding import is_tokenized
-from simdist.workloads.data.split import hash_tensors, split_indices
+from simdist.workloads.data.split import hash_tensors, review_coverage, split_indices
 from simdist.workloads.rng import sample_indices, seed_global_rngs
 from simdist.workloads.user_rng_check import UserGenerators
 
@@ -99,7 +99,9 @@ class DatasetBatches:
         self._error = RunError
         casts = ", ".join(sorted(str(source).removeprefix("torch.") for source in self._cast))
         dtype_name = str(dtype).removeprefix("torch.")
-        self.notes = (f"dataset {path!r} returns {casts}, which is cast to the run's {dtype_name}",) if casts else ()
+        self.notes = review_coverage(self.examples, validation_batches) if validation_fraction == 1 else ()
+        if casts:
+            self.notes += (f"dataset {path!r} returns {casts}, which is cast to the run's {dtype_name}",)
 
     def _move_and_cast(self, x: Tensor) -> Tensor:
         if not x.is_floating_point():

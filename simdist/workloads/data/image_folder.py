@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Collection
 from pathlib import Path
 
 import numpy as np
@@ -25,6 +26,25 @@ def find_image_splits(folder: Path) -> tuple[Path, Path | None]:
     # A class may be called "train" too, but then it has no classes inside.
     splits = {split_of(path.name): path for path in _list_subfolders(folder) if _list_subfolders(path)}
     return (splits["training"], splits.get("validation")) if "training" in splits else (folder, None)
+
+
+def review_unused(folder: Path, used: Collection[Path]) -> tuple[str, ...]:
+    """Return notes on the subfolders and images of ``folder`` that are in no class of the ``used`` folders."""
+    notes = []
+    for path in () if folder in used else _list_subfolders(folder):
+        if path not in used:
+            reason = (
+                "the module workload takes it as workload.validation"
+                if _list_subfolders(path)
+                else "it has no subfolder per class"
+            )
+            notes.append(f"{str(path)!r} is used for neither training nor validation: {reason}")
+    for path in used:
+        if count := sum(file.suffix.lower() in _SUFFIXES for file in path.glob("[!.]*")):
+            notes.append(f"{count} images directly in {str(path)!r} are left out, because they have no class folder")
+        named = (x for x in _list_subfolders(path) if x.name.lower() in ("val", "valid", "validation", "test"))
+        notes += [f"{str(x)!r} is read as a class, not as a split" for x in named]
+    return tuple(notes)
 
 
 def list_classes(folder: Path) -> dict[str, list[Path]]:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Collection, Iterator
 from contextlib import nullcontext, suppress
 from fnmatch import fnmatch
+from itertools import compress, groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -58,11 +59,18 @@ class Tokenized(NamedTuple):
 
 
 class Record(NamedTuple):
-    """An example, its location for messages, and its other fields and file for partitions."""
+    """An example, its location for messages, and its other fields and file for partitions.
+
+    Attributes:
+        positions: The position of each token in its example, if the record packs several.
+        without_history: The conversation without Alpaca's ``history``, if it has one, as older runs hashed it.
+    """
 
     example: Conversation | Tokenized
     where: str
     fields: dict[str, Any]
+    positions: list[int] | None = None
+    without_history: Conversation | None = None
 
 
 class Records(NamedTuple):
@@ -105,6 +113,31 @@ def load_records(spec: str, format: str, parts: SplitMode, field: str) -> Record
     return Records(training, validation, (f"corpus {spec!r}: left out: {listing.skipped}",) if listing.skipped else ())
 
 
+def holds_records(spec: str, format: str, field: str) -> bool:
+    """Return whether the first row of a local corpus is a record and not text, for plans, which load no data."""
+    with suppress(InputError, OSError):
+        listing = list_files(Path(spec.removeprefix("file:")).expanduser()) if spec.startswith("file:") else None
+        for member in listing.members if listing else ():
+            if has_rows(member.path, format, field, False):
+                _, row = next(_iter_rows(member.path, format, field), ("", None))
+                if isinstance(row, dict) and isinstance(row.get(find_key(field, row)), str):
+                    return False
+                if _starts_with_record(member.path, format, field):
+                    return True
+    return False
+
+
+def list_unused_fields(record: Record) -> list[str]:
+    """Return the fields of a record that hold text or lists, and do not reach the model."""
+    used = ["file", "folder", "id", "uuid"]
+    if isinstance(record.example, Tokenized):
+        used += ["labels", "position_ids", "seq_lengths"]
+    else:
+        used += ["system", "tools", *(["input"] if record.example.first_response else [])]
+        used += ["input", "history"] if record.without_history else []
+    return [key for key, x in record.fields.items() if key not in used and isinstance(x, str | list | dict) and x]
+
+
 def _iter_rows(path: Path, format: str, field: str) -> Iterator[tuple[str, Any]]:
     try:
         if path.suffix.lower() in DELIMITERS or is_columnar_file(path):
@@ -141,7 +174,50 @@ def _iter_records(file: FileEntry, format: str, field: str) -> Iterator[Record]:
             raise InputError(f"{where}: got {row!r:.80}; expected an object with {expected}")
         others = {key: x for key, x in present.items() if key not in keys}
         example = _parse_example([present[key] for key in keys], others, where)
-        yield Record(example, where, {"file": file.name, "folder": file.name.split("/")[0]} | others)
+        record = Record(example, where, {"file": file.name, "folder": file.name.split("/")[0]} | others)
+        if isinstance(example, Tokenized):
+            record = record._replace(positions=_parse_positions(example, others, where))
+        elif history := _parse_history(others.get("history") or [], where):
+            start = int(bool(example.messages) and example.messages[0]["role"] == "system")
+            messages = [*example.messages[:start], *history, *example.messages[start:]]
+            record = record._replace(example=Conversation(messages, tools=example.tools), without_history=example)
+        yield record
+
+
+def _parse_history(history: Any, where: str) -> list[dict[str, Any]]:
+    """Return the messages of Alpaca's earlier turns, which are pairs of a prompt and a response."""
+    if isinstance(history, str):  # as in a CSV file
+        with suppress(ValueError):
+            history = json.loads(history)
+    messages = []
+    for entry in history if isinstance(history, list) else [history]:
+        if isinstance(entry, list) and len(entry) == 2:
+            messages += _parse_messages(entry[0], "user", where) + _parse_messages(entry[1], "assistant", where)
+        elif isinstance(entry, dict) and entry.keys() & {"role", "from"}:
+            messages += _parse_messages(entry, None, where)
+        else:  # another kind of history, which is reported as unused
+            return []
+    return messages
+
+
+def _parse_positions(example: Tokenized, others: dict[str, Any], where: str) -> list[int] | None:
+    """Return the positions in a packed record, from ``position_ids``, ``seq_lengths`` or a mask of example numbers."""
+    count = len(example.tokens)
+    mask = example.mask or [1] * count
+    owners = mask
+    for key, measure in (("seq_lengths", sum), ("position_ids", len)):
+        if (values := others.get(key)) is None:
+            continue
+        is_valid = isinstance(values, list) and all(isinstance(x, int) and x >= 0 for x in values)
+        if not is_valid or measure(values) != count:
+            raise InputError(f"{where}: got {key} {values!r:.80}; expected integers that cover its {count} tokens")
+        if key == "seq_lengths":
+            owners = [number for number, length in enumerate(values) for _ in range(length)]
+        else:
+            owners = [index - position for index, position in enumerate(values)]
+    if len(set(compress(owners, mask))) < 2:
+        return None
+    return [position for _, run in groupby(zip(owners, mask, strict=True)) for position, _ in enumerate(run)]
 
 
 def _parse_example(values: list[Any], others: dict[str, Any], where: str) -> Conversation | Tokenized:
@@ -172,7 +248,7 @@ def _parse_messages(value: Any, role_of_text: str | None, where: str) -> list[di
         role, content = given.get("role", given.get("from")), given.get("content", given.get("value"))
         if isinstance(content, list) and all(isinstance(x, dict) and isinstance(x.get("text"), str) for x in content):
             content = "".join(part["text"] for part in content)
-        if content is None and given.get("tool_calls"):
+        if content is None and (given.get("tool_calls") or given.get("function_call")):
             content = ""
         if not (isinstance(role, str) and isinstance(content, str)):
             raise InputError(f"{where}: got the message {message!r:.80}; expected a role and a content, both text")

@@ -27,8 +27,9 @@ def split_indices(
     """Return the indices of the training examples and of each validation batch.
 
     The split does not depend on the run's seed, batch size or worker count, so validation losses are comparable across
-    runs. All validation batches have the same size, which the argument ``most`` limits. A ``validation_fraction`` of 0
-    gives no validation batches. A fraction of 1, meant for validation-only datasets, puts every example in both splits.
+    runs. Validation batches have ``most`` examples. If fewer than ``validation_batches`` are full, they also share the
+    remaining examples, since some models fail on a last batch of one. A ``validation_fraction`` of 0 gives no
+    validation batches. A fraction of 1, meant for validation-only datasets, puts every example in both splits.
 
     Raises:
         InputError: If a nonzero ``validation_fraction`` holds out no example.
@@ -45,7 +46,15 @@ def split_indices(
     size = min(most, held_out)
     batches = min(validation_batches, held_out // size)
     training = order[held_out:] if held_out < count else order
-    return training, [order[i * size : (i + 1) * size] for i in range(batches)]
+    return training, list(order[: min(held_out, validation_batches * most)].tensor_split(batches))
+
+
+def review_coverage(held_out: int, validation_batches: int) -> tuple[str, ...]:
+    """Return a note if :func:`split_indices` leaves some of the ``held_out`` examples out of validation."""
+    if (used := validation_batches * VALIDATION_BATCH) >= held_out:
+        return ()
+    needed = math.ceil(held_out / VALIDATION_BATCH)
+    return (f"validation uses {used} of {held_out} examples; workload.validation_batches={needed} covers all",)
 
 
 class TensorBatches:
@@ -70,6 +79,9 @@ class TensorBatches:
         device: torch.device,
     ) -> None:
         training, validation = split_indices(len(tensors[0]), validation_fraction, validation_batches)
+        # The losses of these batches have equal weights, so they must have one size.
+        size = min([VALIDATION_BATCH, *map(len, validation)])
+        validation = list(torch.cat(validation).split(size))[: len(validation)] if validation else []
         self.sha256 = hash_tensors(tensors)
         self.examples = len(training)
         ready = tuple(tensor.to(dtype) if tensor.is_floating_point() else tensor for tensor in tensors)

@@ -21,11 +21,12 @@ from simdist.workloads.workload import Scores
 
 
 class Prediction(NamedTuple):
-    """The loss of one validation batch, the module's output (its ``logits``, if it has them) and the target."""
+    """One validation batch's loss, output (the ``logits``, if it has them), target and number of labels."""
 
     loss: Tensor
     output: Any
     target: Any
+    labels: int = 1
 
 
 def select_logits(output: Any) -> Any:
@@ -70,9 +71,10 @@ class ValidationMetrics:
         return tuple(self.score([first, *labeled] if self._function else [first]))
 
     def score(self, predictions: Iterable[Prediction]) -> Scores:
-        """Return the sum and the count of each metric. Batches without labels do not count."""
+        """Return the sum and the count of each metric. Losses are weighted by their numbers of labels."""
         labeled = [one for one in predictions if not is_unlabeled(one.loss)]
-        scores: Scores = {"loss": (sum(float(one.loss) for one in labeled), len(labeled))}
+        total = sum(float(one.loss) * one.labels for one in labeled)
+        scores: Scores = {"loss": (total, sum(one.labels for one in labeled))}
         if self._classifies:
             hits = [x for one in labeled if (x := self._find_hits(one)) is not None]
             scores["accuracy"] = sum(int(x.sum()) for x in hits), sum(x.numel() for x in hits)
@@ -83,7 +85,7 @@ class ValidationMetrics:
 
     def _find_hits(self, prediction: Prediction) -> Tensor | None:
         """Return whether each labeled example is classified correctly, or None unless examples have one class each."""
-        _, output, target = prediction
+        _, output, target, _ = prediction
         if not (isinstance(output, Tensor) and isinstance(target, Tensor) and output.ndim):
             return None
         if self._threshold is not None:

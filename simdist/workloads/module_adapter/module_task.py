@@ -18,6 +18,7 @@ from simdist.errors import RunError
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, MicroBatchResult, RngKey
 from simdist.workloads import hugging_face
 from simdist.workloads.data.shards import DataShards
+from simdist.workloads.label_counts import LabelCounter, shifts_labels
 from simdist.workloads.lora import save_adapter
 from simdist.workloads.module_adapter.activation_memory import module_footprints
 from simdist.workloads.module_adapter.empty_means import skip_empty_means
@@ -64,6 +65,7 @@ class ModuleTask(Task):
         shapes: A copy of the module on which to count FLOPs, or None to count them on the module.
         find_target: Returns the target of a batch for metrics, or None to use that of the loss.
         loan: The user's objects among the module and the loss, or None if the task is their only holder.
+        weighs_labels: Whether training weights each micro-batch by its number of labels.
     """
 
     skips = True
@@ -81,6 +83,7 @@ class ModuleTask(Task):
         shapes: ShapeCopy | None = None,
         find_target: Callable[[Any], Any] | None = None,
         loan: Loan | None = None,
+        weighs_labels: bool = False,
     ) -> None:
         self._loan = loan or Loan()
         self._save_tokenizer = save_tokenizer
@@ -97,6 +100,9 @@ class ModuleTask(Task):
         self._device = next(module.parameters()).device
         if self._device.type != "meta":  # moving the user's other objects to meta would destroy their values
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
+        shifts = find_target is None and settings.loss is None and shifts_labels(module)
+        self._labels = LabelCounter(self._find_target, self._loss_caller.function, self._device, shifts)
+        self._label_counter = self._labels if weighs_labels else None
         self._modes = training_modes(module)
         self._training = True
         self._loader = ModuleStateLoader(module, self._layout)
@@ -143,6 +149,7 @@ class ModuleTask(Task):
         measured, self.differs_from_plan = costs.reference, costs.unequal
         self.units, self.stretches = measured.units, measured.stretches
         self.notes = (*data.notes, *(validation_data.notes if validation_data else ()), *measured.notes)
+        self.notes += () if weighs_labels else self._labels.review(self.batch(slot, 1) for slot in range(4))
         self._metrics = ValidationMetrics(settings.metrics, self._loss_caller.function)
         self.metrics, self.pools_validation = ("loss",), settings.metrics is not None
         # A library's language model is no classifier, so it needs no pass to find that out.
@@ -314,7 +321,7 @@ class ModuleTask(Task):
         with seed_global_rngs(f"validation/{index}"):
             loss = skip_empty_means(compute_loss).detach()
         self._check_constants("during validation")
-        return Prediction(loss, select_logits(outputs[-1]), self._find_target(data))
+        return Prediction(loss, select_logits(outputs[-1]), self._find_target(data), self._labels.count(data) or 1)
 
     def run(self, params: dict[str, Tensor], buffers: Mapping[str, Tensor], micro: MicroBatch) -> Tensor:
         """Load ``params`` and ``buffers`` into the module and return the training loss of the micro-batch ``micro``."""

@@ -1,0 +1,77 @@
+"""Weights that turn the mean of the micro-batches' losses into the mean over all labeled tokens of a step.
+
+A micro-batch with n of the N labels in M micro-batches has the weight n M / N, as under transformers' Trainer with
+``average_tokens_across_devices``. N takes an all-reduce of one int64 over the shards, and then over the replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from simdist.aggregation.robust import RobustAggregator
+from simdist.parallelism.job import Job
+from simdist.program import Worker
+from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, Params
+
+
+@dataclass(frozen=True)
+class LabelWeights:
+    """The weight of each micro-batch of a step, by its slot. A missing one is 1."""
+
+    by_slot: Mapping[int, float] = field(default_factory=dict)
+
+    def scale(self, loss: Tensor, micro: MicroBatch) -> Tensor:
+        """Return the weighted loss of a micro-batch, or the weighted gradient of that loss."""
+        weight = self.by_slot.get(micro.draw.slot)
+        # The sum clears the sign of UNLABELED_LOSS, because the weights already leave such a batch out of the mean.
+        return loss if weight is None else loss * weight + 0.0
+
+    def apply(self, objective: Objective) -> Objective:
+        """Return ``objective`` with weighted losses."""
+
+        def differentiate(
+            params: Params, buffers: Params, micro: MicroBatch, part: Callable[[Tensor], Tensor]
+        ) -> MicroBatchResult:
+            assert objective.differentiate is not None
+            return objective.differentiate(params, buffers, micro, lambda loss: part(self.scale(loss, micro)))
+
+        return objective.override(differentiate=differentiate) if self.by_slot else objective
+
+
+async def weigh_labels(
+    job: Job, worker: Worker, step: int, data_shard: int | None, owner: int | None = None
+) -> LabelWeights:
+    """Count the labels of ``step`` on the workers that average their gradients, if the task weights by them.
+
+    Privacy and robust aggregators bound the influence of each example or worker, which weights would undo.
+
+    Args:
+        owner: The worker whose batches this one trains on, if not its own.
+    """
+    if (counter := job.task._label_counter) is None or job.privacy is not None:
+        return LabelWeights()
+    counts: dict[int, dict[int, int]] = {}
+
+    def count_labels(index: int) -> Tensor:
+        micros = job.objective(step, range(job.accumulate), data_shard).batches(index if owner is None else owner)
+        counts[index] = {micro.draw.slot: counter.count(micro.data) for micro in micros}
+        return torch.tensor([sum(counts[index].values())], device=counter.device)
+
+    planned = counter.device.type == "meta"
+    totals = torch.zeros(1, dtype=torch.int64, device="meta") if planned else worker.ops.each(count_labels)
+    shape = totals.shape
+    mesh = worker.labelled("label_count", "labels", "packed", "int64").mesh
+    batches = job.accumulate
+    for axis, method in ((mesh.shards, job.compressions.shards), (mesh.replicas, job.compressions.replicas)):
+        if isinstance(method, RobustAggregator):
+            break
+        totals = worker.ops.realize(await axis.sum(totals))
+        batches *= axis.size
+    if planned:
+        return LabelWeights()
+    workers = zip(counts.values(), totals.expand(shape).flatten().tolist(), strict=True)
+    return LabelWeights({slot: n * batches / total for own, total in workers if total for slot, n in own.items()})
