@@ -108,7 +108,10 @@ def test_validation_uses_eval_mode_and_the_first_workers_buffers(name: str) -> N
     )
     changing = {key: buffers[key] for key in shared.buffers()}
     losses = [float(shared.judge(params, changing, batch)) for batch in shared.validation]
-    assert ours.val_loss == pytest.approx(sum(losses) / len(losses), abs=1e-10)
+    targets = [shared._find_target(batch) for _, batch in shared.validation]
+    counts = [int((target >= 0).sum()) for target in targets]
+    total = sum(loss * count for loss, count in zip(losses, counts, strict=True))
+    assert ours.val_loss == pytest.approx(total / sum(counts), abs=1e-10)
     assert len(changing) == MODELS[name].changing
 
 

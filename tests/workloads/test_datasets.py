@@ -126,7 +126,7 @@ def test_a_mapping_of_any_kind_is_a_batch() -> None:
 def test_validation_examples_are_fixed_and_never_trained_on() -> None:
     one, other = data(user.Items()), data(user.Items(), seed=5, batch=3)
     assert all(same(x, y) for x, y in zip(one.validation, other.validation, strict=True))
-    assert [len(x) for x, _ in one.validation] == [8]
+    assert [len(x) for x, _ in one.validation] == [12]
     held_out = {float(row[0]) for x, _ in one.validation for row in x}
     drawn = {float(row[0]) for step in range(100) for row in one.batch(0, step)[0]}
     assert len(drawn) == one.examples == 48

@@ -1,5 +1,6 @@
 """A step on records is that of transformers' Trainer on any mesh, and its count of labels is in the ledger."""
 
+import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
@@ -88,7 +89,9 @@ def test_steps_equal_those_of_the_trainer(changes, corpus, trainer, tmp_path):
     assert run.steps["train_loss"].tolist() == pytest.approx(losses, abs=1e-4)
     mesh = settings.mesh
     messages = 2 * (mesh.shards - 1) * mesh.replicas + 2 * (mesh.replicas - 1) * mesh.shards
-    assert count_bytes(run) == count_bytes(simdist.plan(settings, steps=STEPS)) == STEPS * 8 * messages
+    assert count_bytes(run) == STEPS * 8 * messages
+    planned = pd.DataFrame(simdist.plan(settings).ledger.columns())
+    assert planned.query("purpose == 'label_count' and step == 1")["sent_bytes_total"].sum() == 8 * messages
 
 
 @pytest.mark.exhaustive(keep=["diloco", "async_server", "split_learning"])

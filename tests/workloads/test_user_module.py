@@ -337,7 +337,7 @@ def test_a_dataset_of_its_own_is_judged_on_and_all_of_the_other_trained_on(name:
 
 
 def test_validation_data_that_do_not_fit_are_refused_before_the_run() -> None:
-    with pytest.raises(InputError, match=r"shapes \[\(8, 7\).*eval mode"):
+    with pytest.raises(InputError, match=r"shapes \[\(10, 7\).*eval mode"):
         build(validation=f"{FILE}:make_narrow_data")
     with pytest.raises(ValidationError, match=r"both validation .*validation_fraction 0\.2"):
         settings(validation=f"{FILE}:make_other_data", validation_fraction=0.2)

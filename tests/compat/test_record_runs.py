@@ -1,0 +1,33 @@
+"""Runs on records from before numerics revision 5 recognize their data and keep their weights."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
+from simdist.results.io.schemas import read_yaml
+from tests.compat.test_checkpoints import copy_run
+from tests.workloads.test_records import PAIR, TEMPLATE, TURNS, read, write
+
+pytestmark = pytest.mark.slow
+
+#: What release 02774dd4 stored for the records below.
+ENVIRONMENT = {
+    "numerics_revision": 4,
+    "data_sha256": "fd2bb3af4c4bfcc11b86c5d71ce2b7051960f02c555a71088a8c7f3e77134700",
+}
+
+
+@pytest.mark.parametrize("edit", [{}, {"completion": "008"}], ids=str)
+def test_relabeled_records_are_recognized_unless_edited(edit, tmp_path):
+    rows = [PAIR | {"history": [["a", "b"]]} | edit, {"messages": TURNS}] * 5
+    data = read(write(tmp_path / "data.jsonl", rows), TEMPLATE + "{{ '$' if not add_generation_prompt }}")
+    (tmp_path / "environment.json").touch()
+    assert data.sha256() != ENVIRONMENT["data_sha256"]
+    assert (explain_old_hash(tmp_path, {}, SimpleNamespace(_data=data), ENVIRONMENT) is None) == bool(edit)
+
+
+@pytest.mark.parametrize(("case", "pinned"), [("lora-chat", {"workload.average_tokens": False}), ("folder-width", {})])
+def test_only_runs_on_records_are_pinned_to_equal_weights(case, pinned, tmp_path):
+    run = copy_run(f"02774dd4/{case}", tmp_path)
+    assert find_former_defaults(run, read_yaml(run / "scenario.yaml")) == pinned
