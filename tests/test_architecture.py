@@ -165,6 +165,7 @@ ROUGH = re.compile(
 
 #: the clock is simulated: only the driver of a run and what waits for other processes, or people, read a real one
 WALL_TIME = (
+    "simdist/compat/record_runs.py",  # formats the date of a file, and reads no clock
     "simdist/machine/cpu_load.py",
     "simdist/machine/signals.py",
     "simdist/runs/builders.py",
