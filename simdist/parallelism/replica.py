@@ -13,10 +13,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optimizers.base import Closure
+from simdist.optimizers.cost_accounting import apply_update, prepare_updates, select_donation
+from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
 from simdist.parallelism.closure import StepClosure
@@ -24,15 +27,12 @@ from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
 from simdist.parallelism.label_weights import weigh_labels
-from simdist.parallelism.layout import Values
+from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.local_step import GradientHook as GradientHook
 from simdist.parallelism.local_step import GradientRule, GradientTransform, apply_rules
-from simdist.parallelism.optimizer_step import MAX_CONCURRENT_BATCHES as MAX_CONCURRENT_BATCHES
-from simdist.parallelism.optimizer_step import update_stacks
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline.passes import PartialPasses, PipelineStep, StagePasses
 from simdist.parallelism.replica_evaluation import ReplicaEvaluation
-from simdist.parallelism.step_loss import summarize_losses
 from simdist.parallelism.unit_layout import Piece
 from simdist.parallelism.worker_state import StepGradients
 from simdist.parallelism.worker_state import WorkerState as WorkerState
@@ -43,6 +43,10 @@ from simdist.program.program import Donation, Report
 from simdist.program.repeats import RepeatedLoop
 from simdist.program.worker import Gradients
 
+#: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
+MAX_CONCURRENT_BATCHES = 3
+#: A smaller share of labeled micro-batches is rounding error.
+_MIN_SHARE = 1e-6
 #: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
 TRAINING_FEATURES = frozenset(
     {
@@ -87,7 +91,8 @@ class Replica(ReplicaEvaluation):
 
     def with_transform(self, transform: GradientTransform) -> Replica:
         """Return a replica that applies ``transform`` before the job's own. It is cheap enough to make in each step."""
-        other, self._initial = copy(self), None
+        self._initial = None
+        other = copy(self)
         other.job = self.job.add_transform(transform, first=True)
         return other
 
@@ -144,7 +149,9 @@ class Replica(ReplicaEvaluation):
         gradient: GradientRule | None = None,
     ) -> tuple[WorkerState, StepGradients]:
         """Run the passes, reductions and transforms of :meth:`train`; return the state after them and the gradients."""
-        transforms, self._initial, before = self.job.transforms, None, state.buffers
+        self._initial = None  # frees a full copy of the parameters before the passes
+        transforms = self.job.transforms
+        before = state.buffers
         run = partial(self._run_passes, worker, step=step, data_shard=data_shard)
         if self._stage_passes is not None:
             run = partial(self._run_stage, worker, step=step, data_shard=data_shard, pipeline=pipeline)
@@ -182,7 +189,9 @@ class Replica(ReplicaEvaluation):
         pipeline: PipelineStep | None = None,
     ) -> tuple[WorkerState, Report]:
         """Clip, update and average as :meth:`train` does. This empties ``gradients``, to free their memory early."""
-        job, memories, reduced = self.job, state.memories, dict(gradients.shards)
+        job = self.job
+        memories = state.memories
+        reduced = dict(gradients.shards)
         gradients.shards.clear()
         self._initial = None
         # Stages that do not update at the same time cannot share a norm.
@@ -226,7 +235,8 @@ class Replica(ReplicaEvaluation):
         local = self.local(state, state.params)
         reduced: Values = {}
         losses: list[Any] = []
-        memories, buffers = state.memories, state.buffers
+        memories = state.memories
+        buffers = state.buffers
         for transform in job.transforms:
             await transform.simulate(worker, self.layout)
         weights = await weigh_labels(job, worker, step, data_shard)
@@ -290,7 +300,8 @@ class Replica(ReplicaEvaluation):
         assert self._stage_passes is not None
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
-        local, buffers = self.local(state, state.params), await self._broadcast_buffers(worker, state.buffers)
+        local = self.local(state, state.params)
+        buffers = await self._broadcast_buffers(worker, state.buffers)
         gradients = await self._stage_passes.run(worker, local, buffers, step, data_shard, pipeline or PipelineStep())
         packed = self.packed(gradients, worker)
         gradients.release()
@@ -394,3 +405,59 @@ class Replica(ReplicaEvaluation):
     ) -> tuple[list[Tensor], list[Any]]:
         """Update all stacks of same-shape parameters concurrently; return new parameters and optimizer states."""
         return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)
+
+
+async def update_stacks(
+    job: Job,
+    layout: Layout,
+    worker: Worker,
+    state: WorkerState,
+    reduced: Values,
+    reached: Values,
+    step: int,
+    donation: Donation | None,
+    closure: Closure | None,
+) -> tuple[list[Tensor], list[Any]]:
+    """Return the new parameters and optimizer states, given the gradients ``reduced``, which this empties."""
+    stacked = layout.stack(reduced)
+    # Free the unstacked gradients early: a cohort holds a copy for each replica if the replicas differ.
+    reduced.clear()
+
+    def named(a: Assignment) -> Worker:
+        # Diagnostics cover only matrices that are split across all shards.
+        handle = a.worker(worker.measuring(job.measures(step) and not a.whole))
+        return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
+
+    states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)
+    updates = [
+        apply_update(a, x, grad, rule, job.lr(a.rule, step), named(a), select_donation(donation, a, x, reached))
+        for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)
+    ]
+    del stacked
+    results = await together(*updates, at_once=MAX_CONCURRENT_BATCHES if layout.batched else None)
+    if reached:
+        before = zip(state.params, state.rules, strict=True)
+        every = zip(layout.assignments, before, results, strict=True)
+        results = [restore_unused_params(a, reached, old, new) for a, old, new in every]
+    return [x for x, _ in results], [rule for _, rule in results]
+
+
+def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:
+    """Return the mean loss of the micro-batches with labels, if any, and whether each parameter got a gradient.
+
+    Args:
+        means: For each gradient reduction of the step, the workers' mean loss or loss vector.
+    """
+    losses = [x[..., 0] for x in means] if job.told else list(means)
+    loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
+    if not job.told:
+        return loss, {}
+    end = 1 + len(job.told)
+    usage = torch.stack([x[..., 1:end] for x in means]).sum(0)
+    reached = dict(zip(job.told, (usage > 0).unbind(-1), strict=True))
+    # The count is absent in plans, and in the messages of older checkpoints.
+    unlabeled = torch.cat([x[..., end:] for x in means], -1).sum(-1)
+    if unlabeled.is_meta or not unlabeled.any():
+        return loss, reached
+    labeled = 1 - unlabeled / job.accumulate
+    return (loss / labeled if labeled.min() > _MIN_SHARE else None), reached

@@ -98,7 +98,9 @@ class StagePasses:
     """
 
     def __init__(self, job: Job, layout: Layout, stage: StageTask) -> None:
-        self.job, self.layout, self.stage = job, layout, stage
+        self.job = job
+        self.layout = layout
+        self.stage = stage
         params = [param for unit in stage.units for param in unit.params]
         #: The parameters that get a gradient, in a fixed order.
         self._trained = dict.fromkeys(param.name for param in (*params, *stage.borrowed) if param.trained)
@@ -113,10 +115,14 @@ class StagePasses:
         Args:
             local: This worker's shards of the stage's parameters.
         """
-        job, stage, link, waiting = self.job, self.stage, options.link or self._link, options.waiting
+        job = self.job
+        stage = self.stage
+        link = options.link or self._link
+        waiting = options.waiting
         stage.split.release_initial()
         weights = await weigh_labels(job, worker, step, data_shard) if stage.is_last else LabelWeights()
-        count, own = job.accumulate, await self._gather(worker, local)
+        count = job.accumulate
+        own = await self._gather(worker, local)
         like = next(iter(own.values()))
         horizon = count * (step if options.flushes else job.steps)
         total: Values = {}
@@ -149,7 +155,8 @@ class StagePasses:
                     await tied_weights.lend_weights(worker, stage, local)
                     borrowed = await tied_weights.borrow_weights(worker, stage)
                     options.borrowed = {name: job.precision.computing(x) for name, x in borrowed.items()}
-                micro, params = load(ahead), own | options.borrowed
+                micro = load(ahead)
+                params = own | options.borrowed
                 inputs = await link.receive(worker, "activations", micro) if stage.index else ()
                 regathered = local if self._regathers and ahead > (step - 1) * count else {}
                 await self._record_forward(worker, regathered, job.batch_costs.measure(micro))

@@ -67,8 +67,12 @@ class StageTask(Task):
 
     def __post_init__(self) -> None:
         whole = self.split.whole
-        self.samples_per_step, self.unit, self.skips = whole.samples_per_step, whole.unit, whole.skips
-        self.examples, self.data_shards, self.tensor_split = whole.examples, whole.data_shards, whole.tensor_split
+        self.samples_per_step = whole.samples_per_step
+        self.unit = whole.unit
+        self.skips = whole.skips
+        self.examples = whole.examples
+        self.data_shards = whole.data_shards
+        self.tensor_split = whole.tensor_split
         self.scale_costs = whole.scale_costs
         self._expert_split = whole._expert_split
         self._label_counter = whole._label_counter
