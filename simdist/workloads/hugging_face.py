@@ -223,6 +223,22 @@ def create_meta_model(name: str, config: Any) -> nn.Module:
         return use_gpu_kernels(create_model(name, config), config)
 
 
+def ties_separate_head(name: str, revision: str, config: Any) -> bool:
+    """Return whether a new model ties a head that the published one has apart, as transformers does for T5 1.1."""
+    if is_architecture(name) or not getattr(config, "tie_word_embeddings", False):
+        return False
+    try:
+        return read_saved_config(name, revision).get("tie_word_embeddings") is False
+    except InputError:  # the folder of a stored run's model may be gone
+        return False
+
+
+def untie_head(model: Any) -> None:
+    """Give a model's output head its own weight, as loading a checkpoint with such a weight does."""
+    head = model.get_output_embeddings()
+    head.weight = nn.Parameter(head.weight.detach().clone())
+
+
 def load_pretrained(name: str, revision: str, config: Any) -> nn.Module:
     """Load a model with its pretrained weights, in float32.
 

@@ -179,7 +179,10 @@ class Transformers(Workload):
         self, config: Any, seed: int, dtype: torch.dtype, device: torch.device, experts: int = 1
     ) -> ModuleTask:
         if device.type == "meta":  # a dry run needs neither the corpus nor the weights
-            module, text, save_tokenizer = hugging_face.create_meta_model(self.model, config), None, None
+            text = save_tokenizer = None
+            module = hugging_face.create_meta_model(self.model, config)
+            if self.pretrained and hugging_face.ties_separate_head(self.model, self.revision, config):
+                hugging_face.untie_head(module)
         else:
             text, save_tokenizer = self._load_data(config, seed, device)
             with seed_global_rngs(f"{seed}/model"):
@@ -257,6 +260,12 @@ class Transformers(Workload):
                     yield f"{self.model!r} keeps the configuration of the stored run: {', '.join(differences)}"
         if self.lora is not None and not self.pretrained and not next(module.parameters()).is_meta:
             yield "workload.lora adapts frozen random weights; workload.pretrained: true loads the published ones"
+        is_chosen = self.pretrained or self.config.get("tie_word_embeddings")
+        if not is_chosen and hugging_face.ties_separate_head(self.model, self.revision, config):
+            yield (
+                f"transformers ties the head of a new {self.model!r} to its embedding; the published model, which "
+                "workload.pretrained: true selects, has more parameters"
+            )
         trained, saved_as = type(module).__name__, config.architectures or ()
         if saved_as and trained not in saved_as:
             yield (
