@@ -17,6 +17,9 @@ from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_i
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 
+#: The first numerics revision of the release that added ``compute.software``.
+_SOFTWARE_REVISION = 5
+
 
 def warn_of_rerun(source: str | Path) -> None:
     """Warn if rerunning a stored run, sweep or study can give different losses, because simdist has changed since.
@@ -52,11 +55,20 @@ def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], Non
         return base
     for run in find_run_folders(folder):
         with suppress(InputError):  # the command reports damage if it needs this run
-            if predates_software(read_yaml(run / "scenario.yaml")):
+            if _began_without_software(run):
                 if base.compute.sheet.kernels is not None:
                     notify(f"note: {folder} is from an earlier release, so new runs are also timed by compute.mfu")
                 return override(base, {"compute.software": None})
     return base
+
+
+def _began_without_software(run: Path) -> bool:
+    saved = read_yaml(run / "scenario.yaml")
+    if predates_software(saved):
+        return True
+    # Resuming stores the scenario again, with the new key set to null.
+    revision = infer_initial_revision(read_json(run / "environment.json", Environment))
+    return revision < _SOFTWARE_REVISION and "mfu" in saved.get("compute", ()) and saved["compute"]["software"] is None
 
 
 def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:

@@ -14,6 +14,8 @@ from simdist.files.yaml_io import parse_yaml
 from simdist.results.compare.comparison import compare
 from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_revision, list_corrections
 from simdist.results.reporting.headline import state_conclusion
+from simdist.runs.reruns import keep_stored_speeds
+from simdist.scenario.overrides import override
 from tests.compat.make_folders import COMMANDS, FIXTURES, RETIMED, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
 from tests.runs import resumed_runs
 
@@ -301,3 +303,11 @@ def test_only_stacked_workers_round_differently_from_the_second_release(name, bl
 )
 def test_only_pooled_blocks_differ_from_the_third_release(scenario, affected):
     assert bool(list_corrections(scenario, REVISIONS["57853e25"])) == affected
+
+
+@pytest.mark.slow
+def test_resumed_runs_of_an_earlier_release_still_decide_the_speeds_of_their_folder(tmp_path):
+    shutil.copytree(FIXTURES / "02774dd4/interrupted/demo-ddp", tmp_path / "run")
+    resumed = simdist.resume(tmp_path / "run", progress=False).scenario
+    base = override(resumed, {"compute.software": "fused"})
+    assert keep_stored_speeds(base, tmp_path, print).compute.software is None
