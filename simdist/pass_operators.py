@@ -11,6 +11,7 @@ ATTENTION_BLOCK = 128
 ATTENTION_BACKWARD = 2.5
 #: Elementwise operators read their saved inputs as well as the gradient, so they move about twice as much in backward.
 ELEMENTWISE_BACKWARD = 2.0
+_LAUNCH_PARTS = ("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls")
 
 
 class PassOperators(NamedTuple):
@@ -26,6 +27,11 @@ class PassOperators(NamedTuple):
         activations: Elements of their results in forward, and ``ELEMENTWISE_BACKWARD`` times as many in backward.
         weights: Elements of the weights and weight gradients.
         calls: Number of matmuls and attention kernels.
+        tuned_attention: The part of ``attention_executed`` in kernels for the GPU's architecture, such as those of
+            FlashAttention 3. Only a launch knows this and the following parts.
+        compiled_attention: The part of the other attention that is under ``torch.compile``.
+        compiled_activations: The part of ``activations`` that is under ``torch.compile``.
+        compiled_calls: The same for ``calls``.
     """
 
     attention_flops: float = 0.0
@@ -34,6 +40,22 @@ class PassOperators(NamedTuple):
     activations: float = 0.0
     weights: float = 0.0
     calls: float = 0.0
+    tuned_attention: float = 0.0
+    compiled_attention: float = 0.0
+    compiled_activations: float = 0.0
+    compiled_calls: float = 0.0
+
+    def mark_compiled(self) -> PassOperators:
+        """Return the same operators under ``torch.compile``."""
+        return self._replace(
+            compiled_attention=self.attention_executed - self.tuned_attention,
+            compiled_activations=self.activations,
+            compiled_calls=self.calls,
+        )
+
+    def serialize(self) -> dict[str, float]:
+        """Return the totals by name, without the parts that only a launch knows if they are zero."""
+        return {name: total for name, total in self._asdict().items() if total or name not in _LAUNCH_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
         """Return the operators of ``factor`` such passes."""

@@ -25,6 +25,7 @@ def run_fused(
     keys: AttendedKeys,
     compute: Callable[[], Sequence[Tensor]],
     statistics: int = 0,
+    tuned: bool = False,
 ) -> tuple[Tensor, ...]:
     """Record one kernel, and return its output [batch, heads, queries, d_v] and statistics [batch, heads, queries].
 
@@ -32,11 +33,12 @@ def run_fused(
         inputs: Queries, keys and values [batch, heads, length, d], and then any biases.
         compute: Returns the same results from operators, which are not counted. ``--shapes-only`` does not call it.
         statistics: The number of results after the output, such as the logsumexp of the scores.
+        tuned: Whether the kernel is written for the GPU's architecture.
     """
     if torch._C._are_functorch_transforms_active() or torch.autograd.forward_ad._current_level >= 0:
         return tuple(compute())  # the stand-in has only a backward formula
     if context.spec.shapes_only:
-        out = _run_stand_in(inputs, keys)
+        out = _run_stand_in(inputs, keys, tuned)
         set_value(getattr(out, "_local_tensor", out), 1.0)
         return out, *(out[..., 0].to(torch.float32, copy=True) for _ in range(statistics))
     first_node = torch._C._autograd._get_sequence_nr()
@@ -44,12 +46,12 @@ def run_fused(
         out, *others = compute()
     _hide_gradients((out, *others), first_node)
     # The stand-in returns zeros. As the later node, it is the one that triggers a checkpoint's recomputation.
-    return out + _run_stand_in(inputs, keys), *others
+    return out + _run_stand_in(inputs, keys, tuned), *others
 
 
-def _run_stand_in(inputs: Sequence[Any], keys: AttendedKeys) -> Tensor:
+def _run_stand_in(inputs: Sequence[Any], keys: AttendedKeys, tuned: bool) -> Tensor:
     query, key, value, *biases = (x.to_local() if hasattr(x, "placements") else x for x in inputs)
-    out = run_masked_attention(query, key, value, keys, biases).transpose(1, 2)
+    out = run_masked_attention(query, key, value, keys, biases, tuned).transpose(1, 2)
     whole = inputs[0]
     if whole is not query:
         batch, heads, length = whole.shape[:3]

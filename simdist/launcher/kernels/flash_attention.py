@@ -25,10 +25,6 @@ from simdist.launcher.shapes.placeholders import get_value
 from simdist.workloads.flops.stand_ins import AttendedKeys, count_keys
 
 _UNKNOWN_LENGTHS_NOTE = "the lengths of packed sequences are placeholders, so attention is counted for the longest"
-_VERSION_3_NOTE = (
-    "FlashAttention 3 is timed like any attention of compute.software, of which only megatron has the speed of kernels "
-    "for the H100"
-)
 _LENGTHS = ("cu_seqlens_q", "cu_seqlens_k", "max_seqlen_q", "max_seqlen_k")
 _MASK = {"softmax_scale": None, "causal": False}
 #: The optional arguments and their defaults, by version.
@@ -67,7 +63,7 @@ class _Call:
         left, right = (math.inf if size < 0 else int(size) for size in self.window_size)
         return left, 0 if self.causal else right
 
-    def run(self, context: RankContext) -> tuple[Tensor, Tensor]:
+    def run(self, context: RankContext, version: int = 2) -> tuple[Tensor, Tensor]:
         """Return the output, and the logsumexp [batch, heads, length] or [heads, tokens]."""
         is_packed = self.cu_seqlens_q is not None
         self._check_inputs(3 if is_packed else 4)
@@ -77,7 +73,8 @@ class _Call:
             keys = _list_spans(context, self.cu_seqlens_k, k.shape[2], self.max_seqlen_k)
             spans = list(zip(queries, keys, strict=False))
             attended = self._count_keys(spans, q.shape[2])
-        out, lse = run_fused(context, (q, k, v), attended, partial(self._compute, q, k, v, spans), statistics=1)
+        compute = partial(self._compute, q, k, v, spans)
+        out, lse = run_fused(context, (q, k, v), attended, compute, statistics=1, tuned=version == 3)
         out = out.transpose(1, 2).contiguous()
         return (out.squeeze(0), lse.squeeze(0)) if is_packed else (out, lse)
 
@@ -166,9 +163,7 @@ def _build_function(context: RankContext, version: int, name: str, required: Seq
         returns_lse = given.pop("return_attn_probs", False)
         call = _Call(**{field.name: given.pop(field.name) for field in fields(_Call) if field.name in given})
         _reject_options(name, given)
-        if version == 3:
-            context.notes.setdefault(_VERSION_3_NOTE)
-        out, lse = call.run(context)
+        out, lse = call.run(context, version)
         if not returns_lse:
             return out
         return (out, lse, None) if version == 2 else (out, lse)

@@ -76,7 +76,7 @@ class CaveatTracker:
         ]
         for (kind, (line, format, flops, call)), count in (+self._products).items():
             # A faster kernel would take as long to launch.
-            operators = call.scale(count)._replace(calls=0.0)
+            operators = call.scale(count)._replace(calls=0.0, compiled_calls=0.0)
             caveats.append(Caveat(kind, line, ComputeOp(count * flops, format=format, operators=operators)))
         self._products.clear()
         self._skipped_bytes.clear()

@@ -16,12 +16,12 @@ class CompiledRegions:
 
     Attributes:
         used: Whether the script has compiled anything.
-        on_exit: Called with the results of each outermost region. While it is None, calls are not followed.
+        on_exit: Called with the results of each outermost region.
     """
 
     def __init__(self) -> None:
         self.used = False
-        self.on_exit: Callable[[Any], None] | None = None
+        self.on_exit: Callable[[Any], None] = lambda results: None
         self._is_inside = False
         #: Autograd's sequence numbers at which regions began and ended, in turn.
         self._bounds: list[int] = []
@@ -44,7 +44,7 @@ class CompiledRegions:
             if model is None or options.get("disable") or options.get("backend") in ("eager", "aot_eager"):
                 return compiled
             self.used = True
-            return compiled if self.on_exit is None else self._follow(compiled)
+            return self._follow(compiled)
 
         torch.compile = compile_and_follow
 
@@ -65,7 +65,6 @@ class CompiledRegions:
                 results = compiled(*args, **kwargs)
             finally:
                 self._cross_bound(False)
-            assert self.on_exit is not None
             self.on_exit(results)
             return results
 

@@ -12,6 +12,7 @@ import torch
 
 from simdist.communication.descriptors import ComputeOp
 from simdist.launcher.protocol import Caveat
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.operator_counter import OperatorCounter
 from simdist.pass_operators import add_operators
 
@@ -103,8 +104,8 @@ class ThreadTimeMeter(ComputeMeter):
 class FlopMeter(ComputeMeter):
     """Counts the FLOPs of the main thread's operators."""
 
-    def __init__(self) -> None:
-        self._counter = OperatorCounter()
+    def __init__(self, regions: CompiledRegions) -> None:
+        self._counter = OperatorCounter(regions)
         self._update_bytes = 0.0
 
     def start(self, on_read: Callable[[], None]) -> None:

@@ -78,7 +78,8 @@ class RankProcess:
     """
 
     def __init__(self, spec: ScriptSpec, rank: int, connection: Connection, arena: Arena, lobby: socket.socket) -> None:
-        meter = FlopMeter() if spec.flops_per_second is None else ThreadTimeMeter(spec.flops_per_second)
+        self._regions = CompiledRegions()
+        meter = FlopMeter(self._regions) if spec.flops_per_second is None else ThreadTimeMeter(spec.flops_per_second)
         self._context = RankContext(spec, rank, HubConnection(connection, arena), meter, Recorder(meter.take))
         self._steps, self._connection, self._lobby = StepTracker(self._context), connection, lobby
         self._pid: int | None = os.getpid()
@@ -97,7 +98,7 @@ class RankProcess:
         raise_allocator_thresholds()
         self._notes = install_hooks(context)
         memory = MemoryMeter(context.recorder)
-        regions = CompiledRegions()
+        regions = self._regions
         regions.install()
         install_cuda_shim(context, self._notes, memory, regions)
         fuse_scaled_dot_product(context)

@@ -20,6 +20,7 @@ from torch.library import Library
 from simdist.compute_types import MatmulDtype, to_matmul_dtype
 from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.caveat_tracker import CaveatTracker
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.pass_operators import PassOperators
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
@@ -67,7 +68,8 @@ class OperatorCounter:
         skipped_bytes: The memory traffic of each of their calls.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, regions: CompiledRegions) -> None:
+        self._regions = regions
         self.flops: dict[tuple[bool, MatmulDtype], float] = defaultdict(float)
         self.calls: dict[tuple[bool, MatmulDtype], Counter[PassOperators]] = defaultdict(Counter)
         self.unknown: set[str] = set()
@@ -127,6 +129,8 @@ class OperatorCounter:
         self._add_call(op, args, out, flops, call)
 
     def _add_call(self, op: Any, args: Any, out: Any, flops: float, call: PassOperators) -> None:
+        if self._regions.is_active:
+            call = call.mark_compiled()
         format = find_format(op, args)
         factorizes = _classify_precision(op) is None
         self.flops[factorizes, format] += flops

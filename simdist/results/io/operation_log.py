@@ -208,7 +208,7 @@ def _serialize_fields(op: Any) -> dict[str, Any]:
     for name in fields.keys() & {"encode", "decode"}:
         fields[name] = _serialize_fields(fields[name])
     if "operators" in fields:
-        fields["operators"] = op.operators._asdict()
+        fields["operators"] = op.operators.serialize()
     if "gradients" in fields:
         fields["gradients"] = tuple(map(_get_fields, op.gradients))
     return {**fields, "then": _serialize_fields(op.then)} if "then" in fields else fields

@@ -124,7 +124,7 @@ def _sum_work(counts: Mapping[Caveat, float]) -> list[dict[str, Any]]:
                 "format": format,
                 "flops": math.fsum(count * op.flops for op, count in ops),
                 "memory_bytes": math.fsum(count * op.memory_bytes for op, count in ops),
-                "operators": operators._asdict() if operators else None,
+                "operators": operators.serialize() if operators else None,
             }
         )
     return work

@@ -34,6 +34,8 @@ class Software(NamedTuple):
         fuses_loss: Whether its loss keeps no float32 copies of the logits. This is not fitted.
         split_host_seconds: Replaces ``host_seconds`` under tensor parallelism, where the host also launches collectives
             within every block; None if it is the same.
+        compiles: Whether it includes ``torch.compile``. What a launch has seen under it then has
+            ``COMPILED_ACCESSES``, and attention at the rate of the device's kernels.
     """
 
     matmul: float
@@ -44,15 +46,19 @@ class Software(NamedTuple):
     tuned_attention: bool = False
     fuses_loss: bool = False
     split_host_seconds: float | None = None
+    compiles: bool = False
 
 
 SOFTWARE: Mapping[SoftwareName, Software] = {
     "eager": Software(1.08, 1.0, 6.0, 2.0, 168e-6),
     # The only runs that are bound by their host are eager and tensor-parallel. This default has their host time, less
     # the factor of 1.15 by which it is faster on their other runs.
-    "fused": Software(1.06, 1.54, 3.9, 2.0, 80e-6, fuses_loss=True, split_host_seconds=146e-6),
+    "fused": Software(1.06, 1.54, 3.9, 2.0, 80e-6, fuses_loss=True, split_host_seconds=146e-6, compiles=True),
     "megatron": Software(0.93, 0.80, 6.2, 0.78, 80e-6, tuned_attention=True, fuses_loss=True),
 }
+#: ``activation_accesses`` under ``torch.compile``, which joins the operators between two matmuls into a kernel that
+#: reads one's result and writes the other's operand. This is not fitted.
+COMPILED_ACCESSES = 2.0
 #: Time of the arithmetic of float8 matmuls, relative to that at the same share of the peak as in 16 bits.
 FLOAT8_FACTOR = 0.96
 #: Rate of an optimizer's 16-bit matmuls relative to ``DeviceSpec.matmul_efficiency``, which is that of batched and
@@ -90,11 +96,11 @@ class OperatorModel:
         """Return the duration of a pass that has ``operators``."""
         assert op.operators is not None
         software = self.software
-        matmul, attention = self._estimate_kernel_seconds(op)
-        accesses = software.activation_accesses * op.operators.activations
+        compiled = op.operators.compiled_activations if software.compiles else 0.0
+        accesses = software.activation_accesses * (op.operators.activations - compiled) + COMPILED_ACCESSES * compiled
         accesses += software.weight_accesses * op.operators.weights
         elementwise = accesses * _ITEM_BYTES.get(op.format, 2) / self.memory_bytes_per_second
-        kernels = software.matmul * matmul + software.attention * attention + elementwise
+        kernels = self._estimate_matmul_seconds(op) + self._estimate_attention_seconds(op) + elementwise
         return max(kernels, software.host_seconds * op.operators.calls)
 
     def split_tensors(self) -> OperatorModel:
@@ -106,8 +112,7 @@ class OperatorModel:
         """Return the FLOP/s in the forward pass of a typical block, by which unequal GPUs share a batch."""
         return _TYPICAL_PASS.flops / self.estimate_seconds(_TYPICAL_PASS)
 
-    def _estimate_kernel_seconds(self, op: ComputeOp) -> tuple[float, float]:
-        """Return the seconds of a pass's matmuls and of its attention, at the device's rates."""
+    def _estimate_matmul_seconds(self, op: ComputeOp) -> float:
         operators = op.operators
         rates = self.device.kernels
         assert operators is not None
@@ -120,11 +125,29 @@ class OperatorModel:
         # This term makes narrow matmuls, and attention over short sequences, less efficient.
         traffic = rates.traffic * operators.operands * _ITEM_BYTES.get(op.format, 2)
         matmul = arithmetic + traffic / self.device.memory_bytes_per_second + rates.call_seconds * operators.calls
-        attention_peak = self._get_peak("" if dtype == "float8" else dtype)
-        attention_share = rates.attention if self.software.tuned_attention else rates.portable_attention
-        assert attention_share is not None
-        attention = operators.attention_executed / (attention_share * attention_peak)
-        return matmul / rates.sustained, attention / rates.sustained
+        return self.software.matmul * (matmul / rates.sustained)
+
+    def _estimate_attention_seconds(self, op: ComputeOp) -> float:
+        operators = op.operators
+        software = self.software
+        rates = self.device.kernels
+        assert operators is not None
+        assert rates is not None
+        peak = self._get_peak("" if op.format == "float8" else cast("MatmulDtype", op.format))
+
+        def time_kernels(flops: float, share: float | None) -> float:
+            assert share is not None
+            return flops / (share * peak) / rates.sustained
+
+        if software.tuned_attention:
+            return software.attention * time_kernels(operators.attention_executed, rates.attention)
+        compiled = operators.compiled_attention if software.compiles else 0.0
+        others = operators.attention_executed - operators.tuned_attention - compiled
+        return (
+            software.attention * time_kernels(others, rates.portable_attention)
+            + time_kernels(compiled, rates.portable_attention)
+            + time_kernels(operators.tuned_attention, rates.attention)
+        )
 
     def _get_peak(self, format: MatmulDtype) -> float:
         return self.device.peak("tf32" if self.tf32 and format == "float32" else format)

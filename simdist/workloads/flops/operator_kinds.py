@@ -30,7 +30,8 @@ def describe_call(func: Any, op: Operation, flops: float, backward: bool = False
     if name in (ATTENTION_STAND_IN, ATTENTION_GRADIENT_STAND_IN):
         query, key, value = arguments["inputs"][:3]
         describe = describe_attention if name == ATTENTION_STAND_IN else _describe_attention_gradient
-        return describe(query, key, value, flops, arguments.get("executed_share", 1.0))
+        call = describe(query, key, value, flops, arguments.get("executed_share", 1.0))
+        return call._replace(tuned_attention=call.attention_executed) if arguments.get("tuned") else call
     if name in ATTENTION_FORMULAS and "value" in arguments:
         query = arguments["query"]
         key = arguments["key"]

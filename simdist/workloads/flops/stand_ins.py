@@ -17,8 +17,9 @@ ATTENTION_STAND_IN = f"simdist::{_ATTENTION}"
 _ATTENTION_GRADIENT = "attention_gradient_stand_in"
 ATTENTION_GRADIENT_STAND_IN = f"simdist::{_ATTENTION_GRADIENT}"
 _NAMES = (_ATTENTION, _ATTENTION_GRADIENT, _OTHER)
-#: ``executed_share`` is the share of the FLOPs that the kernel executes, because it skips masked blocks.
-_SCHEMA = "(Tensor[] inputs, int[] shape, float flops, float executed_share=1.0) -> Tensor"
+#: ``executed_share`` is the share of the FLOPs that the kernel executes, because it skips masked blocks. ``tuned`` is
+#: whether it is known to be written for the GPU's architecture.
+_SCHEMA = "(Tensor[] inputs, int[] shape, float flops, float executed_share=1.0, bool tuned=False) -> Tensor"
 _LIBRARY = torch.library.Library("simdist", "FRAGMENT")
 for _name in _NAMES:
     torch.library.define(f"simdist::{_name}", _SCHEMA, lib=_LIBRARY)
@@ -34,6 +35,7 @@ class _Kernel(NamedTuple):
     forward_flops: float
     backward_flops: float
     executed_share: float = 1.0
+    tuned: bool = False
 
 
 class AttendedKeys(NamedTuple):
@@ -76,7 +78,7 @@ def run_attention(
 
 
 def run_masked_attention(
-    query: Tensor, key: Tensor, value: Tensor, keys: AttendedKeys, biases: Iterable[Any]
+    query: Tensor, key: Tensor, value: Tensor, keys: AttendedKeys, biases: Iterable[Any], tuned: bool = False
 ) -> Tensor:
     """Return the output of :func:`run_attention` for any mask, given the ``keys`` that it keeps."""
     batch, heads, length, d = query.shape
@@ -86,7 +88,7 @@ def run_masked_attention(
     factors = query.requires_grad + key.requires_grad
     backward = pairs * (d * factors + d_v * (value.requires_grad + bool(factors or learned)))
     share = keys.executed / keys.counted if keys.counted else 1.0
-    kernel = _Kernel(_ATTENTION, [batch, length, heads, d_v], 2.0 * pairs * (d + d_v), 2.0 * backward, share)
+    kernel = _Kernel(_ATTENTION, [batch, length, heads, d_v], 2.0 * pairs * (d + d_v), 2.0 * backward, share, tuned)
     return _apply(kernel, (query, key, value, *learned))
 
 
@@ -102,7 +104,7 @@ class KernelStandIn(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, kernel: _Kernel, *inputs: Tensor) -> Tensor:
         operator = getattr(torch.ops.simdist, kernel.name)
-        out: Tensor = operator(inputs, kernel.shape, kernel.forward_flops, kernel.executed_share)
+        out: Tensor = operator(inputs, kernel.shape, kernel.forward_flops, kernel.executed_share, kernel.tuned)
         results = (out, out.new_zeros(kernel.shape[:-1], dtype=torch.float32)) if kernel.name == _ATTENTION else ()
         ctx.save_for_backward(*inputs, *results)
         ctx.kernel = kernel
@@ -112,6 +114,6 @@ class KernelStandIn(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         saved = ctx.saved_tensors
         operator = getattr(torch.ops.simdist, _ATTENTION_GRADIENT if ctx.kernel.name == _ATTENTION else _OTHER)
-        operator([*saved, *grads], [0], ctx.kernel.backward_flops, ctx.kernel.executed_share)
+        operator([*saved, *grads], [0], ctx.kernel.backward_flops, ctx.kernel.executed_share, ctx.kernel.tuned)
         needed = zip(saved, ctx.needs_input_grad[1:], strict=False)
         return None, *(torch.zeros_like(x) if need else None for x, need in needed)

@@ -6,6 +6,7 @@ import torch
 from torch import nn
 from torch.utils.flop_counter import register_flop_formula
 
+from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.operator_counter import OperatorCounter, register_kernels
 from simdist.workloads.flops import FlopCounter
 
@@ -42,7 +43,9 @@ CASES = {
     "custom": lambda n: opaque(declared(torch.ones(n))),
 }
 
-counter, reads, results = OperatorCounter(), [], {}
+counter = OperatorCounter(CompiledRegions())
+reads = []
+results = {}
 counter.start(lambda: reads.append(1))
 for name, case in CASES.items():
     for size in (3, 5):
