@@ -49,7 +49,7 @@ class FusedKernels(TorchFunctionMode):
         if func is F.scaled_dot_product_attention:
             return _attend(*args, **kwargs)
         if func is F.multi_head_attention_forward:
-            return replace_attention(func, _attend)(*args, **kwargs)
+            return replace_globals(func, scaled_dot_product_attention=_attend)(*args, **kwargs)
         if func is F.cross_entropy and is_loss_fused():
             return _cross_entropy(*args, **kwargs)
         out = func(*args, **kwargs)
@@ -58,13 +58,13 @@ class FusedKernels(TorchFunctionMode):
         return out
 
 
-def replace_attention(function: Callable[..., Any], attend: Callable[..., Tensor]) -> Callable[..., Any]:
-    """Return a copy of a ``torch.nn.functional`` function that calls ``attend`` for attention.
+def replace_globals(function: Callable[..., Any], **replacements: Any) -> Callable[..., Any]:
+    """Return a copy of a Python function that finds other values under some global names.
 
-    PyTorch disables a mode while the mode handles a call, so the mode cannot intercept the inner call itself.
+    PyTorch disables a mode while the mode handles a call, so the mode cannot intercept an inner call itself.
     ``torch.overrides.redispatch_function`` would allow that, but older supported PyTorch versions lack it.
     """
-    namespace = {**function.__globals__, "scaled_dot_product_attention": attend}
+    namespace = {**function.__globals__, **replacements}
     copy = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, function.__closure__)
     copy.__kwdefaults__ = function.__kwdefaults__
     # The function passes itself, looked up by its global name, to any enclosing mode.

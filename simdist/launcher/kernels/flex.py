@@ -14,9 +14,10 @@ from torch.nn.attention import flex_attention
 
 from simdist.launcher.kernels.attention import run_fused
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.rank.cuda_patches import replace_globals, rewrite_arguments
+from simdist.launcher.rank.cuda_patches import rewrite_arguments
 from simdist.launcher.shapes.placeholders import get_value
 from simdist.workloads.flops.stand_ins import AttendedKeys
+from simdist.workloads.fused_kernel_memory import replace_globals
 
 _UNKNOWN_MASK_NOTE = "a mask of FlexAttention depends on placeholders, so all of its blocks are counted"
 _UNCOMPILED_NOTE = "FlexAttention is counted as fused, but a GPU stores all scores unless it is under torch.compile"

@@ -6,7 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from types import FrameType, FunctionType
+from types import FrameType
 from typing import Any
 
 from torch.jit import _builtins
@@ -54,15 +54,6 @@ def replace_imported(original: Callable[..., Any], replacement: Callable[..., An
     for module_name, module in list(sys.modules.items()):
         if module_name.startswith("torch.distributed") and vars(module).get(name) is original:
             setattr(module, name, functools.wraps(original)(replacement))
-
-
-def replace_globals(function: FunctionType, **replacements: Any) -> Callable[..., Any]:
-    """Return a copy of a Python function that finds other values under some global names, and itself under its own."""
-    namespace = {**function.__globals__, **replacements}
-    copy = FunctionType(function.__code__, namespace, function.__name__, function.__defaults__, function.__closure__)
-    copy.__kwdefaults__ = function.__kwdefaults__
-    namespace[function.__name__] = copy
-    return copy
 
 
 class BuiltinProxy:

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves
 from simdist.pass_operators import PassOperators
 from simdist.workloads.flops.attention import attention_flops
 from simdist.workloads.flops.operator_kinds import describe_attention
-from simdist.workloads.fused_kernel_memory import replace_attention
+from simdist.workloads.fused_kernel_memory import replace_globals
 
 #: Methods that export a tensor to another library, with the name to report.
 _EXPORT_METHODS = {
@@ -70,7 +70,7 @@ class UntracedOpsMode(TorchFunctionMode):
         if func is F.scaled_dot_product_attention:
             return self._attend(*args, **kwargs)
         if func is F.multi_head_attention_forward:
-            return replace_attention(func, self._attend)(*args, **kwargs)
+            return replace_globals(func, scaled_dot_product_attention=self._attend)(*args, **kwargs)
         if func in _EXPORT_METHODS and args[0].is_floating_point():
             # Integer and boolean tensors are usually exported for bookkeeping, not for computation.
             self._note(_EXPORT_METHODS[func], float(args[0].numel() * args[0].element_size()))

@@ -295,6 +295,6 @@ outcomes = {}
 for name, check in [item for item in globals().items() if item[0].startswith("check_")]:
     try:
         outcomes[name.removeprefix("check_")] = check()
-    except Exception:
+    except Exception:  # the test of this name reports it, and the others still run
         outcomes[name.removeprefix("check_")] = traceback.format_exc()
 Path(sys.argv[1], f"{RANK}.json").write_text(json.dumps(outcomes))

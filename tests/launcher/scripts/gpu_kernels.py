@@ -277,7 +277,7 @@ if not HAS_DATA:
 def record(name, function):
     try:
         outcomes[name] = outcomes.get(name) or function()
-    except Exception:
+    except Exception:  # the test of this name reports it, and the others still run
         outcomes[name] = traceback.format_exc()
 
 
