@@ -5,6 +5,7 @@ import re
 import pytest
 
 import simdist
+from simdist.results.io.operation_log import read_program
 from tests.launcher.scripts import long_loops
 from tests.launcher.test_shapes_only import list_operations
 
@@ -42,17 +43,31 @@ def test_a_change_that_no_signature_shows_is_reported(tmp_path):
     assert any("before step 30 may be wrong" in note and "fast_forward" in note for note in run.summary["notes"])
 
 
-def test_a_rare_repeated_backward_pass_runs(tmp_path):
+@pytest.mark.exhaustive(keep=["site-packages"])
+@pytest.mark.parametrize("place", ["site-packages", "source"])
+def test_a_rare_repeated_backward_pass_is_counted(tmp_path, capfd, place):
+    (tmp_path / place).mkdir()
+    (tmp_path / place / "penalty.py").write_text("def apply(loss): loss.backward(retain_graph=True)")
     script = tmp_path / "train.py"
     script.write_text(
-        "import torch\n"
+        "import sys, torch\n"
+        "sys.path.append(sys.argv[1])\n"
+        "import penalty\n"
+        "print('started', file=open(sys.argv[1] + '/starts', 'a'), flush=True)\n"
         "model = torch.nn.Sequential(torch.nn.Linear(512, 512), torch.nn.Linear(512, 512))\n"
         "optimizer = torch.optim.SGD(model.parameters(), lr=0.1)\n"
         "for step in range(20):\n"
         "    loss = model(torch.randn(512, 512)).sum()\n"
         "    if step == 16:\n"
-        "        loss.backward(retain_graph=True)\n"
+        "        penalty.apply(loss)\n"
         "    loss.backward()\n"
         "    optimizer.step()\n"
     )
-    assert simdist.launch(script, workers=1, out=tmp_path / "run", shapes_only=True).summary["steps"] == 20
+    run = simdist.launch(script, [tmp_path / place], workers=2, out=tmp_path / "run", shapes_only=True)
+    log = read_program(run.folder / "program.json")
+    flops = sum(getattr(op, "flops", 0) for index in log.wave_indices[0] for op in log.waves[index])
+    assert flops == (20 * 5 + 3) * 2 * 512**3
+    assert run.settings["launch"].get("fast_forward", True) == (place == "source")
+    if not any("overlay" in note for note in run.summary["notes"]):
+        assert (tmp_path / place / "starts").read_text().count("started") == 2
+    assert "Traceback" not in capfd.readouterr().err

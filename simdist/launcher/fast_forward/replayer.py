@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from simdist.communication.descriptors import ComputeOp, StepOps
 from simdist.launcher.fast_forward.observation import Observation, watch_backward
 from simdist.launcher.fast_forward.tape import ComputeBuffer, Tape
+from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD
 from simdist.launcher.rank.call_signature import NotRepeatableError, describe_call
 from simdist.launcher.rank.context import RankContext
 from simdist.user_frames import is_user_module
@@ -35,6 +36,7 @@ _MAX_TAPES = 16
 #: Optimizers whose updates have no FLOPs, and change nothing that has data but their step counters.
 _SKIPPED_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 _PARTIAL_BACKWARD = re.compile(r"\b(retain_graph|create_graph|autograd\.grad)\b")
+_REPLAY_NOTE = f"equal passes were replayed, and checked every {_CHECK_INTERVAL} steps"
 _REMEDY = "--set launch.fast_forward=false runs every step in full"
 
 
@@ -96,10 +98,8 @@ class PassReplayer:
         """Prepare for a backward pass, given the arguments of autograd's engine."""
         if keeps_graph or inputs or not all(isinstance(x, torch.Tensor) for x in roots):
             # A tape stands for one whole pass.
-            if self.has_replayed:
-                self._context.hub.fail(
-                    "began to run partial or repeated backward passes late", "--set launch.fast_forward=false"
-                )
+            if _REPLAY_NOTE in self._notes:  # the graph may also be that of an earlier step
+                self._context.hub.abandon(LATE_PARTIAL_BACKWARD)
             self._is_enabled = False
         elif self._observations and self._is_enabled:
             watch_backward(roots, self._observations)
@@ -145,7 +145,7 @@ class PassReplayer:
         self._backward_flops.append(flops)
         if self._backward_flops.count(flops) < _EQUAL_STEPS:
             return
-        # A replayed forward pass cannot serve such a call, which may come only now and then, as in lazy regularization.
+        # Such a call may come only now and then, as in lazy regularization, and the launch would have to start again.
         self._is_enabled = not _mentions_partial_backward()
         if self._is_enabled:
             self._buffer = ComputeBuffer(self._context)
@@ -226,7 +226,7 @@ class PassReplayer:
             return module.forward(*args, **kwargs)
         tape = (self._tapes.get(module) or {}).get(tuple(signature.items))
         if tape is not None and tape.is_confirmed and not self._runs_in_full:
-            self._notes[f"equal passes were replayed, and checked every {_CHECK_INTERVAL} steps"] = None
+            self._notes[_REPLAY_NOTE] = None
             self._is_unchecked |= not tape.replays
             self.has_replayed = True
             return tape.replay(signature.tensors, self._buffer)

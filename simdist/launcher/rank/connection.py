@@ -59,6 +59,12 @@ class HubConnection:
             self._connection.send(Failure(error))
         raise ProgramError(f"the script {error}")
 
+    def abandon(self, reason: str) -> NoReturn:
+        """Fail the run and exit without a traceback, because the script is not at fault."""
+        with self._sending:
+            self._connection.send(Failure(reason))
+        raise SystemExit(reason)
+
     def send(self, message: Any) -> None:
         """Send a message that has no reply. A forked process has no steps or exit to report, and sends nothing."""
         if os.getpid() == self._pid:

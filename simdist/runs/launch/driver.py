@@ -5,19 +5,19 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, ProgramError, RunError
 from simdist.launcher.host_process import run_on_local_host
-from simdist.launcher.protocol import HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
+from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
 from simdist.launcher.torch_versions import check_torch_version
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.runs.folder import create_run_folder
-from simdist.runs.launch.files import guard_files
+from simdist.runs.launch.files import AbandonedLaunchError, guard_files
 from simdist.runs.launch.folder import LaunchFolder
 from simdist.runs.launch.imported_losses import extend_launch, read_losses
 from simdist.runs.launch.layout import review_nodes
@@ -55,6 +55,20 @@ def launch_script(
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     check_torch_version()
+    with suppress(AbandonedLaunchError):
+        return _attempt_launch(settings, out, ray_address, stdout, log, measured)
+    log(f"the script {LATE_PARTIAL_BACKWARD}, so it starts again with launch.fast_forward=false")
+    return _attempt_launch(override(settings, {"launch.fast_forward": False}), out, ray_address, stdout, log, measured)
+
+
+def _attempt_launch(
+    settings: LaunchSettings,
+    out: Path | None,
+    ray_address: str | None,
+    stdout: int | None,
+    log: Callable[[str], None],
+    measured: MeasuredStep | None,
+) -> Path:
     speed = MeasuredLaunch(settings, measured)
     spec, losses = build_spec(settings), read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
@@ -84,6 +98,9 @@ def launch_script(
                         settings = _adopt_workers(settings, message.workers)
                         results = LaunchFolder(recorder, LaunchRecord(settings, recorder.step), settings)
                         recorder.begin(settings.to_yaml(), environment)
+                if LATE_PARTIAL_BACKWARD in (outcome.error or ""):
+                    roll_back()
+                    raise AbandonedLaunchError
             if outcome.error is None:
                 results.record.finish(complete=True)
                 status = "done"

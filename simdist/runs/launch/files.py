@@ -35,16 +35,28 @@ _MIN_FREE_BYTES = 2**30
 _QUOTED_PATH = re.compile(r"""["']((?:~|\.\.)?/[^"'{\n]+)""")
 
 
+class AbandonedLaunchError(Exception):
+    """The launch must start again, and the script must not find the files of this attempt."""
+
+
 @contextmanager
 def guard_files(spec: ScriptSpec, run_folder: Path, notes: list[str]) -> Iterator[str]:
-    """Yield the scratch folder for a host. On any exit, put the script's new files in place and extend ``notes``."""
+    """Yield the scratch folder for a host. On exit, put the script's new files in place and extend ``notes``.
+
+    After an :class:`AbandonedLaunchError`, the files are discarded instead.
+    """
     with locked_tempdir(_choose_parent()) as folder:
         scratch = Scratch(folder.resolve())
         scratch.create(_list_places(spec))
+        is_abandoned = False
         try:
             yield str(scratch.folder)
+        except AbandonedLaunchError:
+            is_abandoned = True
+            raise
         finally:
-            notes += _conclude(scratch, os.path.realpath(spec.directory), os.path.realpath(run_folder))
+            if not is_abandoned:
+                notes += _conclude(scratch, os.path.realpath(spec.directory), os.path.realpath(run_folder))
             unlock_folders(scratch.folder)
 
 
