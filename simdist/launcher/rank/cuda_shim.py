@@ -62,7 +62,7 @@ def install_cuda_shim(context: RankContext, notes: list[str], memory: MemoryMete
     ]
     device.on_first_use += [lambda: report_places(device, context.spec.cuda_available, context.spec.shapes_only)]
     replace_cuda_module(context, device, sharded, memory)
-    follow_operators(device, context.spec.shapes_only)
+    follow_operators(device, memory, context.spec.shapes_only)
     redirect_factories(device)
     redirect_moves(device)
     redirect_storages(device)

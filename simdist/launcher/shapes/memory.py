@@ -111,10 +111,10 @@ class MemoryMeter:
             if get_mark(x.untyped_storage()) is not Place.PINNED:
                 self._attach(x.untyped_storage())
 
-    def count_on_gpu(self, tensors: Iterable[Tensor]) -> None:
+    def count_on_gpu(self, tensors: Iterable[Any]) -> None:
         """Count the storages of those ``tensors`` that would be on the GPU, until they are freed."""
-        for storage in list_storages(x for x in tensors if not x.is_meta):
-            if is_on_gpu(storage):
+        for storage in list_storages(tensors):
+            if is_on_gpu(storage) and storage.device.type != "meta":
                 self._attach(storage)
             else:
                 vars(storage).pop(_BLOCK, None)  # it may have been undecided

@@ -1,6 +1,7 @@
 """Runs each check of the CUDA shim on 4 ranks, and writes its traceback or null to ``FOLDER/<rank>.json``."""
 
 import io
+import gc
 import json
 import os
 import pickle
@@ -73,9 +74,22 @@ def check_devices():
     assert torch.device(LOCAL_RANK) == DEVICE and isinstance(DEVICE, torch.device)
     assert pickle.loads(pickle.dumps(DEVICE)) == DEVICE
     assert dist.get_default_backend_for_device(torch.accelerator.current_accelerator()) == "nccl"
+
+
+def check_memory_statistics():
+    gc.collect()
     torch.cuda.reset_peak_memory_stats()
-    assert torch.cuda.max_memory_allocated() == torch.cuda.memory_stats()["num_ooms"] == 0
-    assert torch.cuda.mem_get_info()[0] == torch.cuda.get_device_properties(DEVICE).total_memory > 0
+    before = torch.cuda.memory_allocated()
+    host = torch.ones(1000)
+    tensors = [host.cuda(), torch.ones(1000, device="cuda"), torch.nn.Linear(10, 100, bias=False).cuda()]
+    assert torch.cuda.memory_allocated() - before == 3 * host.nbytes
+    tensors[0].untyped_storage().resize_(0)
+    del tensors[1:]
+    assert torch.cuda.memory_allocated() == before
+    assert torch.cuda.max_memory_allocated() - before == 3 * host.nbytes
+    assert torch.cuda.memory_stats()["num_ooms"] == 0
+    free, total = torch.cuda.mem_get_info()
+    assert free + torch.cuda.memory_reserved() == total == torch.cuda.get_device_properties(DEVICE).total_memory
 
 
 def check_placement():
