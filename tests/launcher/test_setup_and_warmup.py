@@ -39,6 +39,8 @@ def test_retime_and_compare_average_the_steps_of_the_headline(run, call):
     compared = json.loads(call("compare", str(run.folder), str(run.folder), "--json")[1])
     means = retimed["runs"][0]["networks"][0]["steady_means"]
     assert means == pytest.approx({key: compared["numbers"][key][0] for key in means})
+    for stored in (run.summary["steady_means"], retimed["runs"][0]["networks"][0]["summary"]["steady_means"]):
+        assert stored == pytest.approx({key: means[key] for key in means.keys() - {"bottleneck_bytes_per_step"}})
     seconds = means["compute_seconds_per_step"] + means["exposed_comm_seconds_per_step"]
     assert seconds == pytest.approx(run.summary["step_seconds"])
     sent = pytest.approx(2 * 7 / 8 * GRADIENT, rel=1e-5)

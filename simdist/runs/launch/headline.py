@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 from simdist.communication.ledger import Ledger
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.results.steady_steps import SteadySteps, count_warmup_steps, find_steady_steps
 
 #: A transfer of at most this many bytes, or this many per rank, carries metrics or flags instead of a model.
@@ -15,9 +17,10 @@ _MAX_METRIC_BYTES, _MAX_METRIC_BYTES_PER_RANK = 256, 16
 
 
 def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[str, Any]:
-    """Return the ``summary.json`` entries ``step_seconds``, ``communication`` (slowest first) and ``steady_steps``.
+    """Return the ``summary.json`` entry ``steady_steps``, and the means over those steps.
 
-    The first two are means over the third; see :mod:`simdist.results.steady_steps`.
+    They are ``step_seconds``, ``steady_means`` and ``communication`` (slowest first);
+    see :mod:`simdist.results.steady_steps`.
     """
     if not rows:
         return {"step_seconds": 0.0, "communication": []}
@@ -48,8 +51,10 @@ def summarize_steps(rows: Sequence[Mapping[str, Any]], ledger: Ledger) -> dict[s
         }
         for (op, purpose), copies in spans.items()
     ]
+    means = {f"{name}_per_step": steady.average([*accumulate(row[name] for row in rows)]) for name in STEP_TIME_COLUMNS}
     return {
         "step_seconds": steady.average([row["simulated_seconds"] for row in rows]),
+        "steady_means": {**means, "sent_bytes_per_worker_per_step": sent.total() / workers / steady.length},
         "communication": sorted(kinds, key=lambda kind: -kind["seconds_per_step"]),
         "steady_steps": steady._asdict(),
     }

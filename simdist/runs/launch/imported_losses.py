@@ -108,11 +108,10 @@ def extend_launch(
             shortened.wave_indices[rank].extend(own[index])
             shortened.add_reports(rank, [(number, {})])
     times = RepeatedSteps(shortened, repetition).replay(settings, traced=False)
+    steady_keys = ("step_seconds", "steady_means", "communication", "steady_steps")
     extended = {
         # As for a plan, the step time is now the mean over the whole run.
-        **{
-            key: value for key, value in summary.items() if key not in ("step_seconds", "communication", "steady_steps")
-        },
+        **{key: value for key, value in summary.items() if key not in steady_keys},
         "steps": losses.steps,
         **summarize_losses(losses.columns, curve.name),
         **times.summarize(),
