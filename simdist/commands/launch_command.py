@@ -13,6 +13,7 @@ from simdist.network.builtin_topologies.sites import Sites
 from simdist.results.imported_losses import describe_ending
 from simdist.runs.launch.caveats import describe_caveats
 from simdist.runs.launch.driver import launch_script
+from simdist.runs.launch.host_limit import describe_host_limit
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import retime_run
@@ -81,7 +82,7 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str
     """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
     where = f"{summary['workers']} workers {_describe_links(settings)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
-    lines[1:1] = describe_caveats(summary)
+    lines[1:1] = describe_caveats(summary) + describe_host_limit(summary, settings.compute)
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
     if memory := summary.get("peak_memory"):

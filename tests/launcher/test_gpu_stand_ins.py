@@ -12,16 +12,20 @@ import pytest
 import simdist
 from simdist.commands.launch_command import describe_launch
 from simdist.communication.descriptors import ComputeOp
+from simdist.communication.event_log import EventLog
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.nvidia_smi import answer_command
 from simdist.launcher.protocol import ScriptSpec, StepRecord
 from simdist.launcher.rank.cuda_properties import GPU_PROPERTIES
-from simdist.pass_operators import add_operators
+from simdist.pass_operators import PassOperators, add_operators, count_attended_keys
+from simdist.results.steady_steps import SteadySteps
 from simdist.runs.launch.caveats import assess_caveats, describe_caveats
 from simdist.runs.launch.files import guard_files
+from simdist.runs.launch.host_limit import count_eager_calls, describe_host_limit
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
 from simdist.timing.compute.device_specs import devices
+from simdist.timing.compute.settings import ComputeSettings
 
 SCRIPTS = Path(__file__).with_name("scripts")
 #: Forward FLOPs of a block of 128 x 128 scores, for two heads of width 8. A sequence has 4 x 4 blocks.
@@ -89,6 +93,19 @@ class TestKernels:
         assert operators.attention_executed == pytest.approx(passes * blocks * BLOCK_FLOPS)
         assert operators.attention_flops == sum(op.flops for op in data[name].ops)
 
+    @pytest.mark.parametrize(
+        ("name", "tuned", "compiled"), [("flash", 0, 0), ("flash_window", 1, 0), ("flex_window", 0, 1)]
+    )
+    def test_both_passes_record_the_kind_of_attention(self, data, name, tuned, compiled):
+        operators = add_operators(op.operators for op in data[name].ops)
+        assert operators.tuned_attention == tuned * operators.attention_executed
+        assert operators.compiled_attention == compiled * operators.attention_executed
+
+    def test_only_the_compiled_part_of_a_model_counts_as_compiled(self, data):
+        operators = add_operators(op.operators for op in data["partly_compiled"].ops)
+        assert (operators.compiled_calls, operators.calls) == (3, 6)
+        assert (operators.compiled_activations, operators.activations) == (3 * 4 * 16, 3 * 4 * (16 + 32))
+
     def test_the_math_backend_stays_unfused(self, data):
         assert add_operators(op.operators for op in data["sdpa_math"].ops).attention_flops == 0
 
@@ -141,6 +158,42 @@ class TestHeadline:
         summary = {**fallbacks.summary, "step_seconds": slowdown * fallbacks.summary["step_seconds"]}
         caveats = assess_caveats(summary, override(LaunchSettings(**fallbacks.settings), changes))
         assert "float32" not in "".join(describe_caveats({"caveats": caveats}))
+
+
+def time_pass(operators, **settings):
+    op = ComputeOp(operators.attention_flops, operators=operators)
+    return ComputeSettings(device="h100", **settings)._operator_model.estimate_seconds(op)
+
+
+@pytest.mark.parametrize(("length", "microseconds"), [(2048, 368 + 1631), (4096, 1237 + 4643), (8192, 4817 + 15308)])
+def test_flash_attention_3_takes_its_published_time(length, microseconds):
+    """Causal forward and backward passes on an H100, from meta-pytorch/tritonbench#1267."""
+    elements = 4 * 48 * length * 128
+    flops = 3.5 * 4 * elements * count_attended_keys(length)
+    operators = PassOperators(flops, flops, operands=12 * elements, tuned_attention=flops)
+    assert time_pass(operators) == pytest.approx(microseconds / 1e6, rel=0.2)
+
+
+@pytest.mark.parametrize("software", ["eager", "fused", "megatron"])
+@pytest.mark.parametrize("operators", [PassOperators(1e12, 1e12), PassOperators(activations=1e9)])
+def test_compilation_speeds_up_only_the_default_software(software, operators):
+    ratio = time_pass(operators.mark_compiled(), software=software) / time_pass(operators, software=software)
+    assert ratio < 1 if software == "fused" else ratio == 1
+
+
+@pytest.mark.parametrize(
+    ("compiled", "seconds", "scale", "is_named"),
+    [(0, 0.1, None, True), (999, 0.1, None, False), (0, 1.0, None, False), (0, 0.1, 2.0, False)],
+)
+def test_the_host_is_named_if_it_could_not_issue_an_estimated_step(compiled, seconds, scale, is_named):
+    log = EventLog(1)
+    for step, calls in enumerate((5000, 1000, 5000), 1):
+        op = ComputeOp(1.0, operators=PassOperators(calls=calls, compiled_calls=compiled))
+        log.wave_indices[0].append(log.intern_wave((op,)))
+        log.add_reports(0, [(step, {})])
+    summary = {"step_seconds": seconds, "eager_calls_per_step": count_eager_calls(log, SteadySteps(2, 2))}
+    sentences = describe_host_limit(summary, ComputeSettings(device="h100", scale=scale))
+    assert ["1,000 uncompiled" in sentence for sentence in sentences] == [True] * is_named
 
 
 def test_every_gpu_preset_has_properties():

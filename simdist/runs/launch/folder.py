@@ -18,6 +18,7 @@ from simdist.results.steady_steps import SteadySteps, count_warmup_steps
 from simdist.runs.folder import summarize_run
 from simdist.runs.launch.caveats import summarize_caveats
 from simdist.runs.launch.headline import count_isolated_groups, summarize_steps
+from simdist.runs.launch.host_limit import count_eager_calls
 from simdist.runs.launch.record import LaunchRecord
 from simdist.runs.timing_builders import build_link_traffic
 from simdist.scenario.launch_settings import LaunchSettings
@@ -118,6 +119,8 @@ class LaunchFolder:
         if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:
             note = f"{groups} groups of ranks never synchronized, so the step time is a lower bound; raise --max-steps"
             summary |= {"isolated_groups": groups, "notes": [*summary["notes"], note]}
+        if summary["status"] == "done" and rows and settings.launch.compute == "flops":
+            summary["eager_calls_per_step"] = count_eager_calls(record.log, SteadySteps(**summary["steady_steps"]))
         summary |= summarize_caveats(record.caveats, summary, settings)
         recorder.check_not_moved()
         write_program(recorder.folder / "program.json", record.log, by_step=True)

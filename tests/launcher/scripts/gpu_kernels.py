@@ -231,6 +231,11 @@ def case_custom_operator():
     square(draw(8, 8))
 
 
+def case_partly_compiled():
+    first = torch.compile(torch.nn.Linear(8, 16, device="cuda"))
+    (first(draw(4, 8)) @ draw(16, 32)).square().sum().backward()
+
+
 def measure_peak(function, *args):
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
