@@ -35,10 +35,10 @@ def write_assets(folder: Path) -> None:
     (folder / "text" / "train.jsonl").write_text((json.dumps({"text": "a " * 20000}) + "\n") * 128, encoding="utf-8")
 
 
-def launch_row(run: Run, folder: Path) -> Path:
+def launch_row(run: Run, folder: Path, compiled: bool) -> Path:
     """Return the run folder of a published row, and launch it unless it exists."""
     scenario = run.scenario()
-    if (out := folder / f"{run.model}-{scenario.workers}").exists():
+    if (out := folder / f"{run.model}-{scenario.workers}{'-compiled' if compiled else ''}").exists():
         return out
     options = {
         "model.name": "llama3",
@@ -55,6 +55,8 @@ def launch_row(run: Run, folder: Path) -> Path:
     settings = {key: scenario.to_dict()[key] for key in ("network", "compute")}
     settings |= {"launch.module": True, "launch.workers_per_node": 8}
     args = [f"--{key}={value}" for key, value in options.items()]
+    if compiled:
+        args.append("--compile.enable")
     simdist.launch(
         "torchtitan.train", args, workers=scenario.workers, out=out, settings=settings, shapes_only=True, max_steps=3
     )
@@ -73,9 +75,10 @@ def compare_rows(folder: Path) -> Iterator[dict[str, Any]]:
     """Yield the rows of errors.csv. A positive error means that simdist predicts too much."""
     for table in tables():
         for number, run in enumerate(run for run in table.runs if run.run in ROWS.get(table.title, ())):
-            summary = simdist.load(out := launch_row(run, folder)).summary
+            compiled = "compiled" in table.title
+            summary = simdist.load(out := launch_row(run, folder, compiled)).summary
             seconds = run.settings["workload.batch"] * run.settings["workload.context"] / run.published["tokens"]
-            software = "fused" if "compiled" in table.title else "eager"
+            software = "fused" if compiled else "eager"
             if not number:
                 scale = calibrate(partial(retime_step, out, software), seconds, run.run).scale
             reserved = summary["peak_memory"]["reserved_bytes"] / GIB
