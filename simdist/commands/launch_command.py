@@ -70,7 +70,7 @@ def run_launch(
                 f"GPU time is estimated, and may be {low:g} to {high:g} times as long. To scale it to a step that you "
                 "timed on these GPUs, add --measured 1.2s."
             )
-        retime = format_command("retime", shown(folder), "--over", "network.bandwidth=10Mbit/s,1Gbit/s")
+        retime = format_command("retime", shown(folder), "network.bandwidth=10Mbit/s,1Gbit/s")
         if _count_sites(settings) != 1:  # one site has no link with that rate
             print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")
@@ -118,6 +118,7 @@ def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:
     return [
         f"{total} {describe_ending(summary)} on {where}, in {steps:,} steps of {format_time(seconds / steps)}.",
         f"The losses are from {summary['imported_losses']['file']}, which must have this script's global batch.",
+        *summary["imported_losses"].get("reading", ()),
     ]
 
 

@@ -51,6 +51,7 @@ def test_every_option_of_torchrun_is_accepted(configure):
         ("--nnodes 3 --nproc-per-node 2 --link 1Gbit/s", [2, 2, 2], 2),
         ("--nnodes 4 --nproc-per-node 2 --sites 2 --link 1Gbit/s", [4, 4], 2),
         ("--nproc-per-node 4 --sites 2 --link 1Gbit/s", [4, 4], 4),
+        ("--workers 32 --sites 2 --retime network.bandwidth=1Gbit/s,2Gbit/s", [16, 16], 8),
         ("--workers 32 --sites 2 --over network.bandwidth=1Gbit/s,2Gbit/s", [16, 16], 8),
         ("--workers 6 --gpus-per-site 2 --link 1Gbit/s", [2, 2, 2], 2),
         ("--nproc-per-node 4 --sites 1", [4], None),

@@ -23,9 +23,10 @@ from simdist.commands.options import (
     MEASURED_ON,
     NETWORK,
     OUT,
-    OVER,
     QUIET,
     RAY,
+    RETIME,
+    RETIME_OVER,
     SET,
     collect_overrides,
     example,
@@ -94,7 +95,8 @@ def launch(
     measured_on: MEASURED_ON = None,
     out: OUT = None,
     changes: SET = None,
-    over: OVER = None,
+    retime: RETIME = None,
+    over: RETIME_OVER = None,
     network: NETWORK = None,
     engine: ENGINE = None,
     ray_address: RAY = None,
@@ -127,7 +129,7 @@ def launch(
     overrides = parse_set(collect_overrides(prepend_network(network, changes), engine))
     overrides |= {f"losses.{key}": value for key, value in curve.items() if value is not None}
     step = parse_measured_step(measured, parse_set(measured_on or []))
-    varied = parse_over(over or [])
+    varied = parse_over([*(retime or []), *(over or [])], "--retime")
     settings = layout.configure(section, overrides, varied)
     is_one_node = (per_node or nodes) and settings.launch.workers_per_node is None and settings.workers > 1
     if is_one_node and not (layout.has_sites or "network.topology" in overrides | varied):

@@ -115,7 +115,7 @@ def extend_launch(
         "steps": losses.steps,
         **summarize_losses(losses.columns, curve.name),
         **times.summarize(),
-        "imported_losses": {"file": curve.name, "sha256": curve.sha256, "run": curve.run, "columns": curve.columns},
+        "imported_losses": curve.describe_source(),
         "repetition": repetition._asdict(),
         "notes": [*summary["notes"], *curve.notes, *_describe_repetition(cycle, repetition, warmup + skipped)],
     }
