@@ -17,8 +17,8 @@ from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_i
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 
-#: The first numerics revision of the release that added ``compute.software``.
-_SOFTWARE_REVISION = 5
+#: The versions that had no ``compute.software``.
+_VERSIONS_WITHOUT_SOFTWARE = ("0.1.", "0.2.", "0.3.")
 
 
 def warn_of_rerun(source: str | Path) -> None:
@@ -67,8 +67,9 @@ def _began_without_software(run: Path) -> bool:
     if predates_software(saved):
         return True
     # Resuming stores the scenario again, with the new key set to null.
-    revision = infer_initial_revision(read_json(run / "environment.json", Environment))
-    return revision < _SOFTWARE_REVISION and "mfu" in saved.get("compute", ()) and saved["compute"]["software"] is None
+    versions = read_json(run / "environment.json", Environment).get("versions", {})
+    is_old = str(versions.get("simdist")).startswith(_VERSIONS_WITHOUT_SOFTWARE)
+    return is_old and saved.get("compute", {}).get("software") is None
 
 
 def _find_affected(runs: Iterable[Path]) -> dict[Path, tuple[int, list[str]]]:
