@@ -27,8 +27,7 @@ class Plots:
 
     Args:
         runs: the labeled run records.
-        folders: the folders of the original training runs, which also contain their re-simulations under other
-            networks.
+        folders: the folders of the original training runs, which also contain their retimings.
     """
 
     def __init__(self, runs: Sequence[Run], folders: Sequence[Path]) -> None:
@@ -100,15 +99,24 @@ class Plots:
         return self._draw("pareto", None)
 
     def time_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
-        """Plot the simulated time to reach a target loss at each bandwidth at which the runs were re-simulated.
+        """Plot the simulated time to reach a target loss at each bandwidth at which the runs were retimed.
 
         Args:
             target: the loss to reach. Defaults to the final loss of the first method.
         """
         return self._draw("time_vs_bandwidth", ax, build_comparison(self._folders, target))
 
+    def speedup_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
+        """Plot each method's speedup over the first, in time to a target loss, at each retimed bandwidth.
+
+        Args:
+            target: the loss to reach. Defaults to the final loss of the first method or, if at most half of the
+                methods reach that, to the lowest loss that they share.
+        """
+        return self._draw("speedup_vs_bandwidth", ax, build_comparison(self._folders, target))
+
     def best_method(self, ax: Axes | None = None) -> Axes:
-        """Plot the fastest method for each target loss and bandwidth."""
+        """Plot the fastest method, or one site alone, for each target loss and bandwidth."""
         return self._draw("best_method", ax, build_comparison(self._folders))
 
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import list_labels, quote_label
+from simdist.results.compare.missed_targets import compare_at_shared_loss
+from simdist.results.figures.comparison import draw_selected
 from simdist.results.figures.print_width import (
     parse_figure_width,
 )
@@ -24,6 +27,7 @@ from simdist.results.reporting.html_report import (
     build_tables,
     choose_report_folder,
     shorten_table,
+    write_figures,
     write_report,
 )
 from simdist.results.summary_tables.base import Table
@@ -56,6 +60,7 @@ def report_command(
     verbose: bool = False,
     trusted: Any = (),
     figure_width: str | None = None,
+    figures: str | None = None,
 ) -> dict[str, Any]:
     """Write the report, print its summary, and return the data of all its tables.
 
@@ -72,15 +77,27 @@ def report_command(
         verbose: whether to print the detailed tables after the summary.
         trusted: see :func:`simdist.runs.retime.comparison.build_comparison`.
         figure_width: the printed width of the figures, such as ``column`` or ``84mm``.
+        figures: comma-separated names of the only figures to write, in place of the report and its tables.
 
     Raises:
-        InputError: if a path has no runs, a table is unknown, or the output cannot be written safely.
+        InputError: if a path has no runs, a table or figure is unknown, or the output cannot be written safely.
     """
+    if figures is not None and (csv or latex or chosen or verbose):
+        raise InputError("--figure writes no tables; expected none of --csv, --latex, --table and --verbose with it")
     inches = parse_figure_width(figure_width, "--figure-width")
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
     comparison = build_comparison(paths, target, by, trusted)
     folder = choose_report_folder(paths, out)
-    utilization = tabulate_method_utilization(comparison, parse_set(changes))
+    tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
+    if figures is not None:
+        names = [name.strip() for name in figures.split(",")]
+        if changes and "computing_vs_bandwidth" not in names:
+            raise InputError(f"--set changes only the figure computing_vs_bandwidth; got --figure {figures}")
+        files = [*map(shown, write_figures(draw_selected(comparison, names, tabulate, inches), folder))]
+        print("\n".join(f"Figure: {file} (also .svg and .pdf)" for file in files))
+        _print_caveats(comparison)
+        return {**build_report_data(comparison), "figures": files}
+    utilization = tabulate()
     all_tables = build_tables(comparison, utilization)
     selected = None if chosen is None else _select_tables(all_tables, chosen)
     page = write_report(comparison, folder, utilization, inches)
@@ -98,13 +115,20 @@ def report_command(
             names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
         print()
-    sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
-    for caveat in dict.fromkeys((*comparison.notices(), *comparison.cautions)):
-        print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
+    _print_caveats(comparison)
     if not latex and selected is None:
         print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
     return {**build_report_data(comparison, utilization), "report": shown(page)}
+
+
+def _print_caveats(comparison: Comparison) -> None:
+    sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
+    shared = compare_at_shared_loss(comparison)
+    for caveat in dict.fromkeys(
+        (*comparison.notices(), *comparison.cautions, *(shared.target_cautions if shared else ()))
+    ):
+        print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
 
 
 def _select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
@@ -129,7 +153,7 @@ def _write_csv(found: Sequence[Table], folder: Path) -> None:
 
 def _print_summary(comparison: Comparison) -> None:
     print(wrap(state_conclusion(comparison)), end="\n\n")
-    print(format_headline_table(comparison, get_width()), end="\n\n")
+    print(format_headline_table(compare_at_shared_loss(comparison) or comparison, get_width()), end="\n\n")
     print(wrap(" ".join(f"{name}: {text}." for name, text in describe_experiment(comparison).items())))
     for definition in define_labels(comparison):
         print(wrap(definition))

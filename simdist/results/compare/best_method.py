@@ -1,6 +1,6 @@
 """Grids that show which training method is fastest, by bandwidth and target loss or by bandwidth and worker count.
 
-Between the simulated bandwidths, log time is interpolated linearly in log bandwidth.
+Between the simulated bandwidths, time is interpolated linearly in 1 / bandwidth.
 """
 
 from __future__ import annotations
@@ -9,13 +9,16 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
+from typing import Any
 
 import numpy as np
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs
+from simdist.results.compare.interpolation import interpolate_seconds
 from simdist.results.compare.loss_metrics import CurveKind, Target, choose_target, final_loss, loss_curve
 from simdist.results.compare.methods import Method
+from simdist.results.compare.one_site import measure_one_site
 from simdist.results.compare.ranking import Ranking, rank_methods
 from simdist.results.compare.stored_labels import modernize_scenario
 from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets
@@ -90,7 +93,7 @@ def build_target_map(comparison: Comparison, targets: Column | None = None) -> T
         targets = _default_targets(comparison)
     rates = _bandwidth_grid(common)
     return TargetMap(
-        rates, targets, _rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
+        rates, targets, rank_on_grid(comparison.shown, comparison.timings, targets, rates, comparison.target.curve)
     )
 
 
@@ -130,7 +133,7 @@ def build_worker_map(comparison: Comparison) -> WorkerMap | None:
         timed = collect_timings([run for method in methods for run in method.runs])
         if len(methods) > 1 and len(timed.common) > 1 and target.exists:
             rates = _bandwidth_grid(timed.common)
-            rankings[workers] = rates, _rank_on_grid(methods, timed, np.array([target.loss]), rates, target.curve)
+            rankings[workers] = rates, rank_on_grid(methods, timed, np.array([target.loss]), rates, target.curve)
     return WorkerMap(target, rankings) if len(rankings) > 1 else None
 
 
@@ -157,25 +160,35 @@ def _bandwidth_grid(common: Sequence[float]) -> Column:
     return np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
 
 
-def _rank_on_grid(
-    methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: CurveKind
-) -> Ranking:
-    times = log_seconds_to_targets(methods, targets, [timed.at_bandwidth(rate) for rate in timed.common], kind)
-    knots, at = np.log(timed.common), np.log(rates)
-    finer = {
-        label: {seed: _interpolate(logs, knots, at) for seed, logs in by_seed.items()}
-        for label, by_seed in times.items()
-    }
-    return rank_methods(finer, {method.label: method.settings[0].losses for method in methods})
+def rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: CurveKind) -> Ranking:
+    """Rank methods by their interpolated times: [targets, rates]."""
+    logs = {method.label: _interpolate_log_times(method, timed, targets, rates, kind) for method in methods}
+    return rank_methods(logs, {method.label: method.settings[0].losses for method in methods})
 
 
-def _interpolate(values: Column, knots: Column, at: Column) -> Column:
-    """Linearly interpolate each row of ``values`` from the x positions ``knots`` to the x positions ``at``.
+def find_one_site_region(comparison: Comparison, found: TargetMap) -> Any:
+    """Return the mask [targets, rates] of the points of a map at which one site beats every method."""
+    kind = comparison.target.curve
+    alone = measure_one_site(comparison.shown, comparison.alone, found.targets, kind)
+    if not alone:
+        return np.zeros(found.ranking.leader.shape, dtype=bool)
+    logs = [
+        _interpolate_log_times(one, comparison.timings, found.targets, found.rates, kind) for one in comparison.shown
+    ]
+    across = np.min([np.mean([*by_seed.values()], axis=0) for by_seed in logs], axis=0)
+    return np.min([*alone.values()], axis=0)[:, None] < np.exp(across)
 
-    The result is infinite wherever one of the two neighboring values is.
-    """
-    right = np.clip(np.searchsorted(knots, at), 1, len(knots) - 1)
-    share = (at - knots[right - 1]) / (knots[right] - knots[right - 1])
-    low, high = values[:, right - 1], values[:, right]
-    with np.errstate(invalid="ignore"):
-        return np.where(np.isinf(low) | np.isinf(high), np.inf, low + share * (high - low))
+
+def _interpolate_log_times(
+    method: Method, timed: Timings, targets: Column, rates: Column, kind: CurveKind
+) -> dict[int, Column]:
+    """Return seed -> log seconds, infinite where it misses a target: [targets, rates]."""
+    [known] = log_seconds_to_targets([method], targets, [*map(timed.at_bandwidth, timed.common)], kind).values()
+    probed = timed.probe_log_seconds(method, targets, kind)
+    logs = {}
+    for index, (seed, own) in enumerate(known.items()):
+        seconds = np.exp(np.column_stack([own, *(one[index] for one in probed.values())]))
+        curves = [dict(zip([*timed.common, *probed], row, strict=True)) for row in seconds]
+        with np.errstate(divide="ignore"):
+            logs[seed] = np.log([interpolate_seconds(curve, rates) for curve in curves])
+    return logs

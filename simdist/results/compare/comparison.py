@@ -13,6 +13,7 @@ from statistics import fmean
 import numpy as np
 
 from simdist.results.compare.budgets import merge_budgets
+from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import (
     USER_TARGET_RULE,
@@ -132,7 +133,7 @@ class Comparison:
     @cached_property
     def one_site(self) -> OneSiteReference | None:
         """The fastest way to the target loss without the slow links, if one is known."""
-        return find_reference(self.shown, self.alone, self.timings.common, self.target, self.mean_log_times)
+        return find_reference(self.shown, self.alone, self.target, self.time_curves)
 
     @cached_property
     def well_tuned(self) -> bool:
@@ -277,6 +278,12 @@ class Comparison:
     def reaching(self) -> list[str]:
         """The methods that reach the target with every seed."""
         return [label for label, logs in self.mean_log_times.items() if np.isfinite(logs).all()]
+
+    @cached_property
+    def time_curves(self) -> dict[str, TimeCurve]:
+        """The mean time to the target by bandwidth, for each method in :attr:`reaching`."""
+        logs = {one: self.mean_log_times[one.label] for one in self.shown if one.label in self.reaching}
+        return {one.label: self.timings.build_time_curve(one, self.target, logs[one]) for one in logs}
 
     @cached_property
     def time_ranking(self) -> Ranking:

@@ -2,13 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
 from simdist.results.config_diff import flatten_config, flatten_with_indices
 from simdist.results.io.schemas import SavedSweep, read_yaml
+
+#: The index of the line style that a common method has in every figure.
+_RESERVED_STYLES = {
+    "AdamW": 0,
+    "Muon": 1,
+    "Dion": 2,
+    "Orth-Dion": 3,
+    "Orth-Dion (momentum)": 3,
+    "DiLoCo": 4,
+    "Streaming DiLoCo": 5,
+    "MuLoCo": 6,
+    "SparseLoCo": 8,
+}
+
+
+def choose_style_indices(labels: Sequence[str]) -> list[int]:
+    """Return a distinct index for each label: the one reserved for its method, or else the first that is free.
+
+    >>> choose_style_indices(["mine", "Muon", "other"])
+    [0, 1, 2]
+    >>> choose_style_indices(["Muon", "mine", "AdamW"])
+    [1, 2, 0]
+    """
+    owners = {_RESERVED_STYLES[label]: label for label in reversed(labels) if label in _RESERVED_STYLES}
+    free = (index for index in count() if index not in owners)
+    return [_RESERVED_STYLES[label] if label in owners.values() else next(free) for label in labels]
 
 
 def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
@@ -28,9 +55,9 @@ def sweep_sort_key(folder: Path) -> Callable[[Mapping[str, Any]], list[int]]:
 
 
 def sweep_method_index(folder: Path, scenario: Mapping[str, Any]) -> int | None:
-    """Return the index of a scenario's method in the folder's ``sweep.yaml``, or None if it is not listed."""
+    """Return the style index of a scenario's method in the folder's ``sweep.yaml``, or None if it is not listed."""
     labels = [*_read_sweep(folder).get("methods", {})]
-    return labels.index(scenario["label"]) if scenario.get("label") in labels else None
+    return choose_style_indices(labels)[labels.index(scenario["label"])] if scenario.get("label") in labels else None
 
 
 def _read_sweep(folder: Path) -> dict[str, Any]:

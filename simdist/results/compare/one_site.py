@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from statistics import geometric_mean
 from typing import NamedTuple
 
 import numpy as np
 
+from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import group_by_reason, join_labels, rate_label
-from simdist.results.compare.loss_metrics import Target, value_at_targets
+from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.io.schemas import Column
 
@@ -53,26 +53,37 @@ class OneSiteReference(NamedTuple):
 def find_reference(
     methods: Sequence[Method],
     alone: Mapping[str, OneSiteTimes],
-    rates: Sequence[float],
     target: Target,
-    logs: Mapping[str, Column],
+    curves: Mapping[str, TimeCurve],
 ) -> OneSiteReference | None:
     """Return the fastest of the methods in ``alone`` that reach the target with every seed, or None if none does.
 
     Args:
-        logs: each method's mean log seconds to the target across sites, at the bandwidths ``rates``.
+        curves: the times across sites of the methods that reach the target.
     """
-    goal, seconds = np.array([target.loss]), {}
-    for method in (method for method in methods if method.label in alone):
-        by_seed = [value_at_targets(run.steps, alone[method.label].seconds, goal, target.curve) for run in method.runs]
-        if np.isfinite(by_seed).all():
-            seconds[method.label] = geometric_mean(float(one[0]) for one in by_seed)
+    times = measure_one_site(methods, alone, np.array([target.loss]), target.curve)
+    seconds = {label: float(one[0]) for label, one in times.items() if np.isfinite(one[0])}
     if not seconds:
         return None
     best = min(seconds, key=seconds.__getitem__)
-    curves = [np.exp(logs[method.label]) for method in methods if method.runs[0].bottleneck_bytes_per_step != 0]
-    rate = min((find_break_even(rates, curve, seconds[best]) for curve in curves), default=math.inf)
+    across = [
+        curves[one.label] for one in methods if one.label in curves and one.runs[0].bottleneck_bytes_per_step != 0
+    ]
+    rate = min(
+        (find_break_even([*one], np.array([*one.values()]), seconds[best]) for one in across if one), default=math.inf
+    )
     return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
+
+
+def measure_one_site(
+    methods: Sequence[Method], alone: Mapping[str, OneSiteTimes], targets: Column, kind: CurveKind
+) -> dict[str, Column]:
+    """Return method -> geometric mean seconds on one site to each target, infinite if a seed misses it: [targets]."""
+    seconds = {}
+    for method in (method for method in methods if method.label in alone):
+        by_seed = [value_at_targets(run.steps, alone[method.label].seconds, targets, kind) for run in method.runs]
+        seconds[method.label] = np.exp(np.log(by_seed).mean(axis=0))
+    return seconds
 
 
 def explain_missing_reference(obstacles: Mapping[str, str], has_reference: bool) -> list[str]:

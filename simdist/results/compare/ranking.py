@@ -163,7 +163,7 @@ class FastestRegion:
 def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[FastestRegion]:
     """Split the bandwidths that all methods share into ascending regions by the fastest method.
 
-    Log time is interpolated linearly in log bandwidth. In a tie, the previous region's method (initially the first one
+    Time is interpolated linearly in 1 / bandwidth. In a tie, the previous region's method (initially the first one
     listed) stays the fastest.
 
     >>> regions = find_fastest_regions({"a": {1e6: 1.0, 1e8: 1.0}, "b": {1e6: 10.0, 1e8: 0.1}})
@@ -173,7 +173,7 @@ def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[F
     if not seconds:
         return []
     rates = sorted(set.intersection(*(set(times) for times in seconds.values())))
-    heights = {label: [math.log(times[rate]) for rate in rates] for label, times in seconds.items()}
+    heights = {label: [times[rate] for rate in rates] for label, times in seconds.items()}
     regions: list[FastestRegion] = []
     for at, (low, high) in enumerate(pairwise(rates)):
         cuts = {0.0, 1.0}
@@ -185,10 +185,10 @@ def find_fastest_regions(seconds: Mapping[str, Mapping[float, float]]) -> list[F
             middle = (left + right) / 2
             height = {label: line[at] + middle * (line[at + 1] - line[at]) for label, line in heights.items()}
             best = min(height.values())
-            tied = [label for label, value in height.items() if value <= best + 1e-9]
+            tied = [label for label, value in height.items() if value <= best * (1 + 1e-9)]
             winner = regions[-1].label if regions and regions[-1].label in tied else tied[0]
-            begin = regions.pop().low if regions and regions[-1].label == winner else _interpolate_log(low, high, left)
-            regions.append(FastestRegion(begin, _interpolate_log(low, high, right), winner))
+            begin = regions.pop().low if regions and regions[-1].label == winner else _locate_rate(low, high, left)
+            regions.append(FastestRegion(begin, _locate_rate(low, high, right), winner))
     return regions
 
 
@@ -197,6 +197,6 @@ def find_crossovers(seconds: Mapping[str, Mapping[float, float]]) -> list[tuple[
     return [(after.low, before.label, after.label) for before, after in pairwise(find_fastest_regions(seconds))]
 
 
-def _interpolate_log(low: float, high: float, share: float) -> float:
+def _locate_rate(low: float, high: float, share: float) -> float:
     # Round so that a crossover at a power of ten does not print as 9999999.999.
-    return float(f"{math.exp(math.log(low) + share * (math.log(high) - math.log(low))):.9g}")
+    return float(f"{1 / ((1 - share) / low + share / high):.9g}")

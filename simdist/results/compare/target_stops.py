@@ -35,11 +35,16 @@ def choose_target_stops(comparison: Comparison) -> list[float]:
         if finite.any():
             early.append(float(np.interp(_EARLY_FRACTION * rows[-1], rows[finite], losses[finite])))
     ends = [max(best[run] for run in method.runs) for method in comparison.shown]
-    stops = {float(_ROUND_UP.create_decimal(repr(end))) for end in ends if math.isfinite(end)}
+    stops = {round_target_up(end) for end in ends if math.isfinite(end)}
     if stops:
         stops |= _space_evenly(min(stops), max(min(early), target.loss))
     others = [stop for stop in stops if stop != float(f"{target.loss:.4g}")]
     return sorted([target.loss, *others], reverse=bool(target.metric and target.metric.sign < 0))
+
+
+def round_target_up(loss: float) -> float:
+    """Return the nearest target that has four digits and is no harder than ``loss``."""
+    return float(_ROUND_UP.create_decimal(repr(loss)))
 
 
 def _space_evenly(low: float, high: float) -> set[float]:

@@ -46,8 +46,10 @@ def write_time_to_target(comparison: Comparison, folder: Path) -> None:
     """Write ``time_to_target.json`` and ``time_to_target.csv`` to ``folder``."""
     data = measure_time_to_target(comparison)
     (folder / "time_to_target.json").write_text(json.dumps(data, indent=2) + "\n", encoding="utf-8")
-    rows = [[label, int(rate), s] for label, one in data["seconds_to_target"].items() for rate, s in one.items()]
-    write_csv(folder / "time_to_target.csv", ["run", "bandwidth_bit_per_second", "simulated_seconds_to_target"], rows)
+    goal = comparison.target.goal
+    rows = [[label, int(rate), s, goal] for label, one in data["seconds_to_target"].items() for rate, s in one.items()]
+    header = ["run", "bandwidth_bit_per_second", "simulated_seconds_to_target", "target"]
+    write_csv(folder / "time_to_target.csv", header, rows)
 
 
 def _average(values: Sequence[float | None]) -> float | None:

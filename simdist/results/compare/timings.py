@@ -1,15 +1,16 @@
-"""Simulated times of the compared runs at several bandwidths, from training and from later re-simulations."""
+"""Simulated times of the compared runs at several bandwidths, from training and from later retimings."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
-from simdist.results.compare.loss_metrics import CurveKind, value_at_targets
+from simdist.results.compare.interpolation import TimeCurve
+from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_targets
 from simdist.results.compare.methods import Method
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Retiming, Run, StepColumns, get_bandwidth
@@ -28,11 +29,13 @@ class Timings:
             omitted.
         common: the bandwidths available for every run, ascending.
         conditions: the network, compute and overlap settings shared by all runs, or None if they differ.
+        probes: like ``steps``, for bandwidths that were simulated only to locate a crossover. Tables omit them.
     """
 
     steps: Mapping[Run, Mapping[float, StepColumns]]
     common: tuple[float, ...]
     conditions: Mapping[str, Any] | None
+    probes: Mapping[Run, Mapping[float, StepColumns]] = field(default_factory=dict)
 
     def panel_bandwidths(self) -> tuple[float, ...]:
         """Return the lowest, middle and highest of the bandwidths at which all runs were simulated, without repeats."""
@@ -42,6 +45,20 @@ class Timings:
     def at_bandwidth(self, rate: float) -> dict[Run, StepColumns]:
         """Return every run's per-step metrics at a bandwidth at which all runs were simulated."""
         return {run: by_rate[rate] for run, by_rate in self.steps.items()}
+
+    def probe_log_seconds(self, method: Method, targets: Column, kind: CurveKind) -> dict[float, Column]:
+        """Return probed bandwidth -> a method's log seconds to the target losses: [seeds, targets]."""
+        logs = {}
+        for rate in self.probes.get(method.runs[0], {}):
+            tables = [self.probes[run][rate] for run in method.runs]
+            logs[rate] = np.log([value_at_targets(one, one["simulated_seconds"], targets, kind) for one in tables])
+        return logs
+
+    def build_time_curve(self, method: Method, target: Target, logs: Column) -> TimeCurve:
+        """Return a method's mean time to a target, from its mean ``logs`` at the common bandwidths and its probes."""
+        probed = self.probe_log_seconds(method, np.array([target.loss]), target.curve)
+        points = [*zip(self.common, logs, strict=False), *((rate, one.mean()) for rate, one in probed.items())]
+        return {rate: float(np.exp(log)) for rate, log in sorted(points)}
 
 
 def log_seconds_to_targets(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -15,7 +14,7 @@ from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans
+from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans, find_one_site_region
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.ranking import Ranking
 from simdist.results.figures.print_width import (
@@ -24,9 +23,12 @@ from simdist.results.figures.print_width import (
 from simdist.results.figures.style import (
     GRAY,
     LINE_STYLES,
+    ONE_SITE_LINE,
     REFERENCE_LINE,
+    TEXT_BOX,
     add_legend_above,
     assign_styles,
+    line_styles,
     loss_label,
     new_figure,
     set_bandwidth_axis,
@@ -38,8 +40,7 @@ from simdist.results.io.schemas import Column
 HATCHES = ("//", "\\\\", "..", "xx", "--", "oo", "||", "++", "**", "OO")
 #: lightening and hatch color of regions where the lead is not significant
 PALE, FAINT = 0.85, "#bbbbbb"
-#: background for text on hatched regions
-BOX: Any = {"facecolor": "white", "alpha": 0.8, "edgecolor": "none", "pad": 1.5}
+_ONE_SITE_SHADE = "#e8e8e8"
 UNTESTED_NOTE = "Leads are not tested for significance, which needs two seeds in common."
 
 
@@ -66,8 +67,16 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     axes.set_xlim(found.rates[0], found.rates[-1])
     styles = assign_styles(comparison)
     entries = []
+    alone = find_one_site_region(comparison, found)
+    if alone.any():
+        _fill_region(axes, found, alone, _ONE_SITE_SHADE, "", FAINT)
+        _label_region(axes, found, alone, "one site alone")
+        entries.append((Patch(facecolor=_ONE_SITE_SHADE, edgecolor=ONE_SITE_LINE["color"]), "one site alone"))
+    if alone.any() and not alone.all():
+        line: Any = {"colors": ONE_SITE_LINE["color"], "linewidths": ONE_SITE_LINE["linewidth"], "levels": [0.5]}
+        axes.contour(found.rates, found.targets, alone.astype(float), **line).set_gid("one site")
     for at, name in enumerate(ranking.names):
-        ahead = ranking.leader == at
+        ahead = (ranking.leader == at) & ~alone
         if not ahead.any():
             continue
         won, color, hatch = ahead & ranking.significant, styles[name].color, HATCHES[at % len(HATCHES)]
@@ -100,7 +109,7 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
         found = {at: (rates, replace(one, tied=np.zeros_like(one.tied))) for at, (rates, one) in found.items()}
     figure, [axes] = new_figure(1.6 + 0.45 * len(found))
     names = dict.fromkeys(name for _, ranking in found.values() for name in ranking.names)
-    styles = dict(zip(names, itertools.cycle(zip(LINE_STYLES, HATCHES, strict=True)), strict=False))
+    styles = {name: (style, HATCHES[LINE_STYLES.index(style)]) for name, style in line_styles([*names]).items()}
     set_bandwidth_axis(axes, [float(rate) for rates, _ in found.values() for rate in rates])
     left, right = axes.get_xlim()
     winners = set()
@@ -113,7 +122,9 @@ def plot_best_by_workers(found: Mapping[int, tuple[Column, Ranking]]) -> Figure:
             winners.add(span.method)
             text = span.method or "no clear winner"
             if estimate_text_share(text) <= math.log(span.high / span.low) / math.log(right / left):
-                axes.text(math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=BOX)
+                axes.text(
+                    math.sqrt(span.low * span.high), row, text, ha="center", va="center", fontsize=9, bbox=TEXT_BOX
+                )
     axes.set_yticks(range(len(found)), [f"{workers:,} workers" for workers in found])
     axes.grid(False)
     entries = [
@@ -143,7 +154,7 @@ def _label_region(axes: Axes, found: TargetMap, where: Any, name: str) -> None:
     if clearance.any():
         best = np.argwhere(clearance >= 0.95 * clearance.max())  # take the middle of an elongated region
         row, column = best[len(best) // 2]
-        axes.text(found.rates[column], found.targets[row], name, ha="center", va="center", fontsize=9, bbox=BOX)
+        axes.text(found.rates[column], found.targets[row], name, ha="center", va="center", fontsize=9, bbox=TEXT_BOX)
 
 
 def _lighten(color: str, by: float) -> tuple[float, float, float]:

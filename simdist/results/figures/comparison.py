@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
-from simdist.results.compare.best_method import build_target_map, build_worker_map
+from simdist.errors import InputError, suggest
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
-from simdist.results.compare.labels import list_labels, rate_label
+from simdist.results.compare.labels import list_labels
 from simdist.results.compare.loss_metrics import Metric, describe_smoothing
 from simdist.results.compare.metric_targets import list_metrics
-from simdist.results.figures.best_method import (
-    UNTESTED_NOTE,
-    describe_shades,
-    plot_best_by_target,
-    plot_best_by_workers,
+from simdist.results.figures.bandwidth_figures import (
+    PER_LINK_RATES,
+    RETIME_HINT,
+    draw_best_by_target,
+    draw_best_by_workers,
+    draw_shared_time,
+    draw_speedup,
+    draw_time_vs_bandwidth,
 )
 from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
@@ -46,19 +49,15 @@ from simdist.results.figures.rank_sweep import (
 from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.style import save_figure
 from simdist.results.figures.time_vs_bandwidth import (
-    log_times_by_bandwidth,
     plot_time_split,
-    plot_time_vs_bandwidth,
     plot_utilization_vs_bandwidth,
 )
 from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.summary_tables.partition import collect_partitions
 from simdist.results.summary_tables.utilization import UtilizationTable
 
-__all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "save_figure"]
+__all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "draw_selected", "save_figure"]
 
-_RETIME = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
-_PER_LINK_RATES = "the links have individual rates instead of a single bandwidth"
 _NO_LOSS = "no loss was recorded (a plan needs --losses; a script needs simdist.log or --loss-pattern)"
 _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
@@ -78,6 +77,35 @@ def draw_all(
         timelines = draw_pipeline_timelines(comparison) if has_pipeline(comparison.shown_runs) else ()
         compared += _metrics_vs_steps(comparison)
         figures = [*timelines, *draw_loss_in_time(comparison), *compared, _utilization(comparison, used), nu, drift]
+    return _finish(figures, comparison, width)
+
+
+def draw_selected(
+    comparison: Comparison, names: Sequence[str], tabulate: Callable[[], UtilizationTable], width: float | None = None
+) -> list[ReportFigure]:
+    """Draw the named figures of :func:`draw_all`. ``tabulate`` is called only for the one that shows utilization.
+
+    Raises:
+        InputError: if a name is unknown, or the runs lack the figure's data.
+    """
+    with drawing_for_width(width):
+        found = {name: FIGURE_BUILDERS[name](comparison) for name in names if name in FIGURE_BUILDERS}
+        if "computing_vs_bandwidth" in names:
+            found["computing_vs_bandwidth"] = _utilization(comparison, tabulate())
+        # The names of these depend on the runs.
+        for draw in (draw_loss_in_time, _metrics_vs_steps, draw_pipeline_timelines):
+            if not found.keys() >= {*names}:
+                found |= {drawn.name: drawn for drawn in draw(comparison)}
+    known = sorted({*FIGURE_BUILDERS, *found, "computing_vs_bandwidth"})
+    for name in names:
+        if name not in found:
+            raise InputError(f"--figure: got {name!r}; expected some of {', '.join(known)}.{suggest(name, known)}")
+        if found[name].figure is None:
+            raise InputError(f"--figure: cannot draw {name}: {found[name].reason}")
+    return _finish([found[name] for name in dict.fromkeys(names)], comparison, width)
+
+
+def _finish(figures: list[ReportFigure], comparison: Comparison, width: float | None) -> list[ReportFigure]:
     for drawn in figures:
         if drawn.figure is not None:
             add_footnote(drawn.figure.axes[0], comparison.origin)
@@ -143,11 +171,11 @@ def _loss_vs_time(comparison: Comparison) -> ReportFigure:
         return ReportFigure("loss_vs_time", title, "", None, "a run took no simulated time")
     caption = "The same runs, retimed at each bandwidth. Each panel has its own time axis."
     if not timed.steps:
-        caption = f"Each run under its own network: {_PER_LINK_RATES}."
+        caption = f"Each run under its own network: {PER_LINK_RATES}."
     elif OWN_NETWORK in comparison.panel_networks:
-        caption = f"No bandwidth is common to these runs, so each is shown under its own network; {_RETIME}."
+        caption = f"No bandwidth is common to these runs, so each is shown under its own network; {RETIME_HINT}."
     elif len(comparison.panel_networks) == 1:
-        caption = f"Only one bandwidth is common to these runs; {_RETIME}."
+        caption = f"Only one bandwidth is common to these runs; {RETIME_HINT}."
     return ReportFigure("loss_vs_time", title, caption, plot_loss_vs_time(comparison))
 
 
@@ -160,68 +188,6 @@ def draw_loss_in_time(comparison: Comparison) -> list[ReportFigure]:
     if comparison.seeds > 1:
         caption += " Bands are 95% confidence intervals over seeds."
     return [ReportFigure("loss_in_time", title, caption, plot_loss_in_time(comparison))]
-
-
-def _no_bandwidths_reason(comparison: Comparison) -> str:
-    steps = comparison.timings.steps
-    if any(len(times) > 1 for times in steps.values()):
-        return ""
-    if not steps:
-        return _PER_LINK_RATES
-    rates = sorted({rate_label(rate) for times in steps.values() for rate in times})
-    return f"every run was timed at one bandwidth only ({', '.join(rates)}); {_RETIME}"
-
-
-def _time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
-    target = comparison.target
-    title = f"Time to {target.goal} by bandwidth" if target.exists else "Time to a loss"
-    reached = log_times_by_bandwidth(comparison)
-    reason = _no_bandwidths_reason(comparison)
-    if comparison.timings.steps and not reached:
-        aim = target.goal
-        reason = f"no method reaches {aim}" if target.exists else f"there is no target loss: {target.rule}"
-    if reason:
-        return ReportFigure("time_vs_bandwidth", title, "", None, reason)
-    caption = "Lower is faster. Vertical gray lines, if any, mark where the fastest method changes (interpolated)."
-    if comparison.seeds > 1:
-        caption += (
-            " Lines are geometric means over seeds, with 95% confidence intervals. The strip on top shows the "
-            "fastest method, or those statistically tied for fastest, by name or marker."
-        )
-    if comparison.one_site:
-        caption += " The horizontal line is one site alone at the same global batch; above it, distributing only hurts."
-    missed = [one.label for one in comparison.shown if one.label not in reached and not one.lacks_loss(target.kind)]
-    if missed:
-        caption += f" Not reached by every seed of: {list_labels(missed)}."
-    return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison))
-
-
-def _best_by_target(comparison: Comparison) -> ReportFigure:
-    title = "Fastest method by target loss and bandwidth"
-    if len(comparison.shown) < 2:
-        return ReportFigure("best_method", title, "", None, "there is only one method", applicable=False)
-    if comparison.target.metric:
-        return ReportFigure("best_method", title, "", None, "the target is not a loss", applicable=False)
-    found = build_target_map(comparison) if comparison.target.exists else None
-    if found is None or len(found.targets) < 2:
-        why = _no_bandwidths_reason(comparison) or "no loss is reached by all seeds of a method at several bandwidths"
-        return ReportFigure("best_method", title, "", None, why)
-    caption = f"The crossover bandwidth depends on the target loss. {describe_shades(found.ranking)}"
-    if comparison.one_site:
-        caption += " One site alone is not ranked here, and may be faster."
-    return ReportFigure("best_method", title, caption, plot_best_by_target(comparison, found))
-
-
-def _best_by_workers(comparison: Comparison) -> ReportFigure:
-    title = "Fastest method by worker count"
-    found = build_worker_map(comparison)
-    if found is None:
-        reason = "the methods were not compared at several worker counts"
-        return ReportFigure("best_by_workers", title, "", None, reason, applicable=False)
-    tested = any(ranking.tested for _, ranking in found.rankings.values())
-    rule = "A method is named where its lead is significant." if tested else UNTESTED_NOTE
-    caption = f"Time to {found.target.goal}. {rule}"
-    return ReportFigure("best_by_workers", title, caption, plot_best_by_workers(found.rankings))
 
 
 def _pareto(comparison: Comparison) -> ReportFigure:
@@ -361,11 +327,13 @@ def _loss_by_rank(comparison: Comparison) -> ReportFigure:
 
 #: the figures that need only the runs, in report order
 FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
-    "time_vs_bandwidth": _time_vs_bandwidth,
+    "time_vs_bandwidth": draw_time_vs_bandwidth,
+    "shared_time_vs_bandwidth": draw_shared_time,
+    "speedup_vs_bandwidth": draw_speedup,
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,
-    "best_method": _best_by_target,
-    "best_by_workers": _best_by_workers,
+    "best_method": draw_best_by_target,
+    "best_by_workers": draw_best_by_workers,
     "pareto": _pareto,
     "loss_vs_steps": _loss_vs_steps,
     "loss_vs_bytes": _loss_vs_bytes,

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.figures.style import (
+    LINE_STYLES,
     add_line_legend,
     assign_styles,
-    line_styles,
     marker_spacing,
     new_figure,
     with_style,
@@ -67,7 +69,14 @@ def plot_drift_vs_steps(comparison: Comparison) -> Figure:
         f"{label}: {name.removesuffix('_drift').replace('_', ' ')}" if several else label: (run, name)
         for label, run, name in found
     }
-    styles = line_styles([*shown]) if several else assign_styles(comparison)
+    styles = assign_styles(comparison)
+    if several:  # a method keeps its color and marker, and dashes tell its states apart
+        styles = {
+            text: replace(
+                styles[label], dashes=LINE_STYLES[find_drift_columns(run).index(name) % len(LINE_STYLES)].dashes
+            )
+            for text, (label, run, name) in zip(shown, found, strict=True)
+        }
     figure, [axes] = new_figure(3.7)
     for label, (run, name) in shown.items():
         at, mean, _, _ = aggregate_over_matrices(run, name)

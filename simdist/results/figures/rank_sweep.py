@@ -18,6 +18,7 @@ from simdist.results.figures.bytes import slow_link_shares
 from simdist.results.figures.diagnostics import has_nu
 from simdist.results.figures.style import (
     REFERENCE_LINE,
+    TEXT_BOX,
     add_line_legend,
     line_styles,
     loss_label,
@@ -135,7 +136,7 @@ def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
             heights[spot] = max(heights.get(spot, -math.inf), loss.mean)
     offset: Any = {"xytext": (5, 5), "textcoords": "offset points", "fontsize": 9}
     for (text, size), height in heights.items():
-        axes.annotate(text, (size, height), **offset)
+        axes.annotate(text, (size, height), bbox=TEXT_BOX, zorder=1.5, **offset)
     axes.set_xscale("log")
     axes.margins(0.12)
     set_log_ticks(axes.xaxis, *axes.get_xlim(), size_label)

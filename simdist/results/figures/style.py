@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from itertools import count
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
@@ -30,7 +29,7 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocat
 
 from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.display_order import sweep_method_index
+from simdist.results.compare.display_order import choose_style_indices, sweep_method_index
 from simdist.results.compare.labels import rate_label
 from simdist.results.figures.sweep_detection import OrderedSweep, find_sweep
 from simdist.results.io.run_reader import Run
@@ -46,6 +45,8 @@ LINE_HEIGHT = 0.17  # height of a text line in inches
 #: for targets, bounds and crossovers: no method is drawn thin, solid and gray
 REFERENCE_LINE: Any = {"color": "#777777", "linewidth": 0.9, "linestyle": "-"}
 ONE_SITE_LINE: Any = {"color": "#999999", "linewidth": 3.5, "alpha": 0.7, "zorder": 1}
+#: keeps grid lines out of a label
+TEXT_BOX: Any = {"facecolor": "white", "edgecolor": "none", "pad": 1.0}
 
 _RC: Any = {
     "font.family": "DejaVu Sans",  # bundled with Matplotlib, so output is the same on every machine
@@ -121,8 +122,6 @@ LINE_STYLES = (
     LineStyle("#882255", (0, (4, 1)), "<"),
     LineStyle("#999933", (0, (5, 1.3, 2.5, 1.3)), ">"),
 )
-#: for baselines beside an ordered sweep: none of these occurs in viridis
-_BASELINE_COLORS = ("#D55E00", "#CC79A7", "#000000", "#E69F00", "#666666")
 BAR_STYLES = (
     ("#d6e8f5", ""),
     ("#74b3dc", "///"),
@@ -136,8 +135,9 @@ BAR_STYLES = (
 
 
 def line_styles(labels: Sequence[str], places: Sequence[int] = ()) -> dict[str, LineStyle]:
-    """Assign a line style to each label: the next of ``LINE_STYLES``, or the one at its index in ``places``."""
-    return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, places or count(), strict=False)}
+    """Assign one of ``LINE_STYLES`` to each label, by its index in ``places`` or else by its name and position."""
+    indices = places or choose_style_indices(labels)
+    return {label: LINE_STYLES[at % len(LINE_STYLES)] for label, at in zip(labels, indices, strict=False)}
 
 
 #: Every figure of a report asks for the styles, and detecting a sweep compares all settings.
@@ -145,7 +145,7 @@ _sweeps: WeakKeyDictionary[Comparison, OrderedSweep | None] = WeakKeyDictionary(
 
 
 def assign_styles(comparison: Comparison) -> dict[str, LineStyle]:
-    """Assign styles by position in the sweep or study file, or by value if the methods sweep a numeric setting."""
+    """Assign styles by name and position in the sweep or study file, or by the value of a swept setting."""
     listed = [sweep_method_index(method.runs[0].path.parent, method.runs[0].scenario) for method in comparison.shown]
     indices = [place for place in listed if place is not None]
     distinct = len({place % len(LINE_STYLES) for place in indices}) == len(listed)
@@ -158,12 +158,16 @@ def _order_colors(styles: Mapping[str, LineStyle], sweep: OrderedSweep) -> dict[
     """Color methods from dark to light by their swept value; dashes and markers tell several sweeps apart."""
     ramp = matplotlib.colormaps["viridis"](np.linspace(0, 0.85, len(sweep.values)))  # yellow is too faint on white
     colors = dict(zip(sweep.values, map(to_hex, ramp), strict=True))
-    patterns, spare, ordered = itertools.cycle(LINE_STYLES), itertools.cycle(_BASELINE_COLORS), {}
-    for points in sweep.series.values():
-        shared = next(patterns) if len(sweep.series) > 1 else None
+    # As in the figures by rank, a whole series counts as one method.
+    others = [label for label in styles if label not in {method.label for method in sweep.methods}]
+    by_series = line_styles([*sweep.series, *(f"{one} (baseline)" if one in sweep.series else one for one in others)])
+    ordered = dict(zip(others, [*by_series.values()][len(sweep.series) :], strict=True))
+    patterns = itertools.cycle(style for style in LINE_STYLES if style not in [*map(ordered.get, others)])
+    for name, points in sweep.series.items():
         for value, method in points.items():
-            ordered[method.label] = replace(shared or next(patterns), color=colors[value])
-    return {label: ordered.get(label) or replace(next(patterns), color=next(spare)) for label in styles}
+            pattern = by_series[name] if len(sweep.series) > 1 else next(patterns)
+            ordered[method.label] = replace(pattern, color=colors[value])
+    return {label: ordered[label] for label in styles}
 
 
 #: the figure factory, which use_axes replaces
@@ -285,7 +289,7 @@ def draw_stacked_bars(
         ends += lengths
     for place, end in zip(places, ends, strict=True):
         beside: Any = {"xytext": (5, 0), "textcoords": "offset points", "va": "center", "fontsize": 9}
-        axes.annotate(total(end), (end, place), **beside)
+        axes.annotate(total(end), (end, place), bbox=TEXT_BOX, **beside)
     axes.set_xlim(0, ends.max() * 1.16)
 
 

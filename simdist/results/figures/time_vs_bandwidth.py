@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,20 +13,19 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FuncFormatter
 
-from simdist.results.compare.best_method import BandwidthSpan, build_target_map, find_bandwidth_spans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.labels import quote_label, rate_label
-from simdist.results.compare.ranking import find_crossovers
-from simdist.results.compare.timings import log_seconds_to_targets
-from simdist.results.figures.print_width import (
-    estimate_text_share,
-    get_text_capacity,
+from simdist.results.compare.fastest_ranges import (
+    find_fastest_ranges,
 )
+from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
+from simdist.results.compare.labels import rate_label
+from simdist.results.compare.missed_targets import find_near_misses
+from simdist.results.compare.ranking import compare_pair
+from simdist.results.compare.timings import log_seconds_to_targets
+from simdist.results.figures.fastest_ranges import shade_ranges
 from simdist.results.figures.style import (
     ONE_SITE_LINE,
-    REFERENCE_LINE,
-    LineStyle,
     add_line_legend,
     assign_styles,
     choose_run_time_unit,
@@ -38,57 +37,120 @@ from simdist.results.figures.style import (
     set_log_ticks,
     time_scale,
     with_style,
+    wrap_label,
 )
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
 from simdist.results.io.stored_mesh import has_pipeline
 
-#: width of a marker and minimum spacing of vertical labels, as fractions of the axes' width
-MARKER_WIDTH, LABEL_SPACING = 0.022, 0.04
+#: points of an interpolated line
+_LINE_POINTS = 120
+_NEAR_MISS_OPACITY = 0.45
 
 
 @with_style
 def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
-    """Draw the simulated time to the target loss against bandwidth (log-log), and mark the fastest methods."""
+    """Draw the simulated time to the target loss against bandwidth (log-log), and shade where what is fastest."""
     times = log_times_by_bandwidth(comparison)
     scale, unit = choose_run_time_unit(math.exp(min(logs.mean.min() for _, logs in times.values())))
-    times = {label: (rates, replace(logs, mean=logs.mean - math.log(scale))) for label, (rates, logs) in times.items()}
-    styles = {label: style for label, style in assign_styles(comparison).items() if label in times}
-    figure, [axes] = new_figure(4.3)
-    for at, (label, (rates, logs)) in enumerate(times.items()):
-        axes.plot(rates, np.exp(logs.mean), label=label, **styles[label].keywords())
-        if logs.count > 1:  # use offset error bars, because bands would overlap
-            offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(times) - 1) / 2))
-            bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
-            axes.vlines(rates * offset, np.exp(logs.low), np.exp(logs.high), **bar)
-    set_bandwidth_axis(axes, [rate for rates, _ in times.values() for rate in rates])
-    means = np.concatenate([logs.mean for _, logs in times.values()])
-    missed = [
-        one.label for one in comparison.shown if one.label not in times and not one.lacks_loss(comparison.target.kind)
-    ]
-    references = [(Line2D([], [], linestyle="none"), f"{label}: not reached") for label in missed]
+    scaled = {label: (rates, replace(logs, mean=logs.mean - math.log(scale))) for label, (rates, logs) in times.items()}
+    figure, [axes] = new_figure(4.5)
+    references = _draw_methods(axes, comparison, scaled, lambda curve, rates: interpolate_seconds(curve, rates) / scale)
     if (alone := comparison.one_site) is not None:
         references.append((axes.axhline(alone.seconds / scale, gid="one site", **ONE_SITE_LINE), alone.label))
-        means = np.append(means, math.log(alone.seconds / scale))
-    ends = np.concatenate([end for _, logs in times.values() for end in (logs.low, logs.high)])
-    # very long error bars may be clipped
-    every = np.exp([*means, *np.clip(ends[np.isfinite(ends)], means.min() - 0.7, means.max() + 0.7)])
-    margin = (every.max() / every.min()) ** 0.06 if every.max() > every.min() else 1.2
-    low, high = float(every.min() / margin), float(every.max() * margin)
+    low, high = _find_limits(axes, scaled)
     axes.set_yscale("log")
     axes.set_ylim(low, high)
     set_log_ticks(axes.yaxis, low, high, plain_number)
     axes.set_ylabel(f"Simulated {unit} to {comparison.target.goal}\n(log scale)")
-    if (found := build_target_map(comparison, np.array([comparison.target.loss]))) is not None:
-        if comparison.seeds > 1:  # significance needs several seeds
-            spans = find_bandwidth_spans(found.rates, found.ranking, 0)
-            if alone is not None and (start := alone.pays_from or spans[-1].high) > spans[0].low * (1 + 1e-9):
-                rest = [replace(span, low=max(span.low, start)) for span in spans if span.high > start]
-                spans = [BandwidthSpan(spans[0].low, start, ("One site",)), *rest]
-            _label_fastest(axes, spans, assign_styles(comparison))
-        _mark_crossovers(axes, times)
-    add_line_legend(figure, styles, references)
+    styles = assign_styles(comparison)
+    shade_ranges(axes, find_fastest_ranges(comparison), styles)
+    add_line_legend(figure, {label: styles[label] for label in times}, references)
     return figure
+
+
+@with_style
+def plot_speedup_vs_bandwidth(comparison: Comparison, baseline: str) -> Figure:
+    """Draw the time of ``baseline`` to the target divided by each method's, with intervals paired by seed."""
+
+    def compute_speedup(curve: TimeCurve, rates: Column) -> Column:
+        return interpolate_seconds(comparison.time_curves[baseline], rates) / interpolate_seconds(curve, rates)
+
+    rates = np.array(comparison.timings.common)
+    means = comparison.mean_log_times
+    gains = {}
+    for label in comparison.reaching:
+        paired, _ = compare_pair(baseline, label, comparison.network_log_times, None)
+        gains[label] = rates, replace(paired, mean=means[baseline] - means[label])
+    figure, [axes] = new_figure(4.5)
+    references = _draw_methods(axes, comparison, gains, compute_speedup)
+    low, high = _find_limits(axes, gains)  # without one site, whose speedup on slow links would flatten the others
+    if (alone := comparison.one_site) is not None:
+        dense = np.geomspace(rates[0], rates[-1], _LINE_POINTS)
+        speedups = compute_speedup({rates[0]: alone.seconds}, dense)
+        references.append((axes.plot(dense, speedups, gid="one site", **ONE_SITE_LINE)[0], alone.label))
+        high = max(high, 1.1 * speedups.min())
+    is_wide = high > 10 * low
+    if is_wide:
+        axes.set_yscale("log")
+        set_log_ticks(axes.yaxis, low, high, plain_number)
+    axes.set_ylim(low, high)
+    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.4g}×"))
+    title = wrap_label(f"Speedup over {baseline}", 40)
+    axes.set_ylabel(f"{title}\nto {comparison.target.goal}{' (log scale)' if is_wide else ''}")
+    styles = assign_styles(comparison)
+    shade_ranges(axes, find_fastest_ranges(comparison), styles)
+    add_line_legend(figure, {label: styles[label] for label in gains}, references)
+    return figure
+
+
+def _draw_methods(
+    axes: Axes,
+    comparison: Comparison,
+    points: Mapping[str, tuple[Column, Interval[Column]]],
+    evaluate: Callable[[TimeCurve, Column], Column],
+) -> list[tuple[Any, str]]:
+    """Draw a line per method, and return the legend entries of those that miss the target.
+
+    Args:
+        points: method -> (simulated bandwidths, logarithms of the values there).
+        evaluate: returns the values of a method's times at any bandwidths.
+    """
+    styles = assign_styles(comparison)
+    simulated = log_times_by_bandwidth(comparison)
+    for at, (label, (rates, logs)) in enumerate(points.items()):
+        own_rates, own_logs = simulated[label]
+        curve = {**dict(zip(own_rates, np.exp(own_logs.mean), strict=True)), **comparison.time_curves.get(label, {})}
+        dense = np.geomspace(rates[0], rates[-1], _LINE_POINTS)
+        look = styles[label].keywords()
+        axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **look | {"linestyle": "none"})
+        axes.plot(dense, evaluate(curve, dense), **look | {"marker": ""})
+        if logs.count > 1:  # use offset error bars, because bands would overlap
+            offset = (max(rates) / min(rates)) ** (0.006 * (at - (len(points) - 1) / 2))
+            bar: Any = {"color": styles[label].color, "linewidth": 1.1, "alpha": 0.8, "zorder": 1.5}
+            axes.vlines(rates * offset, np.exp(logs.low), np.exp(logs.high), **bar)
+    set_bandwidth_axis(axes, [rate for rates, _ in points.values() for rate in rates])
+    common = comparison.timings.common
+    near = find_near_misses(comparison) if common else {}
+    entries = []
+    for method in comparison.shown:
+        if miss := near.get(method.label):
+            dense = np.union1d(np.geomspace(common[0], common[-1], _LINE_POINTS), common)
+            look = styles[method.label].keywords() | {"markevery": np.isin(dense, common), "alpha": _NEAR_MISS_OPACITY}
+            [line] = axes.plot(dense, evaluate(dict(zip(common, miss.seconds, strict=True)), dense), **look)
+            entries.append((line, f"{method.label}: {miss.text}"))
+        elif method.label not in points and not method.lacks_loss(comparison.target.kind):
+            entries.append((Line2D([], [], linestyle="none"), f"{method.label}: not reached"))
+    return entries
+
+
+def _find_limits(axes: Axes, points: Mapping[str, tuple[Column, Interval[Column]]]) -> tuple[float, float]:
+    """Return y limits for the lines drawn so far and the intervals of ``points``, of which long ones are clipped."""
+    values = np.concatenate([line.get_ydata() for line in axes.lines])
+    ends = np.concatenate([end for _, logs in points.values() for end in (logs.low, logs.high)])
+    every = [*values, *np.exp(np.clip(ends[np.isfinite(ends)], np.log(values.min() / 2), np.log(2 * values.max())))]
+    margin = max((max(every) / min(every)) ** 0.06, 1.02)
+    return float(min(every) / margin), float(max(every) * margin)
 
 
 def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, Interval[Column]]]:
@@ -106,69 +168,6 @@ def log_times_by_bandwidth(comparison: Comparison) -> dict[str, tuple[Column, In
         if np.isfinite(logs.mean).all():
             times[method.label] = np.array(rates), logs
     return times
-
-
-def _label_fastest(axes: Axes, found: Sequence[BandwidthSpan], styles: Mapping[str, LineStyle]) -> None:
-    """Label each bandwidth range with its fastest methods, using their plot markers where the names do not fit."""
-    left, right = axes.get_xlim()
-    marker_width = MARKER_WIDTH / get_text_capacity()
-    for span in found:
-        shade = "#d0d0d0" if span.method else "#e6e6e6" if span.candidates else "#f6f6f6"
-        place = {"ymin": 1.015, "ymax": 1.085}
-        strip = axes.axvspan(span.low, span.high, **place, facecolor=shade, edgecolor="white", gid="winner")
-        strip.set_clip_on(False)
-        width = _axis_fraction(span.high, left, right) - _axis_fraction(span.low, left, right)
-        texts = (
-            (f"{span.method} is fastest", span.method)
-            if span.method
-            else (" or ".join(map(quote_label, span.candidates)) or "no clear winner",)
-        )
-        text = next((text for text in texts if estimate_text_share(text) <= width), "")
-        middle = math.sqrt(span.low * span.high)
-        look: Any = {"ha": "center", "va": "center", "fontsize": 9, "style": "normal" if span.method else "italic"}
-        axes.text(middle, 1.047, text, transform=axes.get_xaxis_transform(), **look)
-        if text or len(span.candidates) * marker_width > width:
-            continue
-        for at, label in enumerate(label for label in span.candidates if label in styles):
-            rate = middle * (right / left) ** (marker_width * (at - (len(span.candidates) - 1) / 2))
-            mark: Any = {**styles[label].keywords(), "linestyle": "none", "clip_on": False, "gid": "first"}
-            axes.plot([rate], [1.047], transform=axes.get_xaxis_transform(), **mark)
-
-
-def _mark_crossovers(axes: Axes, times: Mapping[str, tuple[Column, Interval[Column]]]) -> None:
-    """Mark where the fastest method changes; nearby crossovers share a label."""
-    left, right = axes.get_xlim()
-    means = {
-        label: dict(zip(rates.tolist(), np.exp(logs.mean).tolist(), strict=True))
-        for label, (rates, logs) in times.items()
-    }
-    spacing = LABEL_SPACING / get_text_capacity()
-    close: list[list[float]] = []
-    for rate, _, _ in find_crossovers(means):
-        axes.axvline(rate, zorder=0, gid="crossover", **REFERENCE_LINE)
-        if close and _axis_fraction(rate, left, right) - _axis_fraction(close[-1][-1], left, right) < spacing:
-            close[-1].append(rate)
-        else:
-            close.append([rate])
-    for rates in close:
-        middle = math.sqrt(rates[0] * rates[-1])
-        # lines fall from upper left to lower right, so the free corner is below on the left and above on the right
-        above = _axis_fraction(middle, left, right) > 0.4
-        axes.annotate(
-            " to ".join(dict.fromkeys(rate_label(float(f"{rate:.2g}")) for rate in (rates[0], rates[-1]))),
-            (middle, 0.975 if above else 0.025),
-            xycoords=axes.get_xaxis_transform(),
-            rotation=90,
-            fontsize=8.5,
-            color="#333333",
-            ha="center",
-            va="top" if above else "bottom",
-            bbox={"facecolor": "white", "alpha": 0.85, "edgecolor": "none", "pad": 1.0},
-        )
-
-
-def _axis_fraction(rate: float, left: float, right: float) -> float:
-    return math.log(rate / left) / math.log(right / left)
 
 
 @with_style

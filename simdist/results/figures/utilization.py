@@ -9,9 +9,11 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.ticker import PercentFormatter
 
+from simdist.results.compare.display_order import choose_style_indices
 from simdist.results.figures.style import (
     GRAY,
     LINE_STYLES,
+    TEXT_BOX,
     add_line_legend,
     line_styles,
     new_figure,
@@ -36,12 +38,15 @@ def plot_utilization(
         bandwidth: the cluster's own bandwidth, which is marked like the ``target`` utilization.
         conditions: what is held constant, for the axis label.
         one_site: by bandwidth, the utilization at which the cluster is as fast as one of its sites alone.
-        order: all methods that may occur. A method's position here sets its style, whatever its rank.
+        order: all methods that may occur. A method's name and position here set its style, whatever its rank.
     """
     figure, (axes,) = new_figure(3.9)
     known = list(dict.fromkeys((*order, *curves)))
-    styles = line_styles(list(curves), list(map(known.index, curves)))
-    for label in curves.keys() & known[len(LINE_STYLES) :]:  # these would repeat the first styles
+    indices = dict(zip(known, choose_style_indices(known), strict=True))
+    styles = line_styles(list(curves), [indices[label] for label in curves])
+    for label in (
+        label for label in curves if indices[label] >= len(LINE_STYLES)
+    ):  # these would repeat the first styles
         styles[label] = replace(styles[label], color="#AAAAAA")
     for label, curve in curves.items():
         axes.plot(list(curve), list(curve.values()), label=label, **styles[label].keywords())
@@ -52,7 +57,13 @@ def plot_utilization(
     axes.set_ylabel("Compute utilization")
     axes.axvline(bandwidth, color=GRAY, linewidth=0.8, zorder=1)
     axes.axhline(target, color=GRAY, linewidth=0.8, zorder=1)
-    look: dict[str, Any] = {"color": GRAY, "fontsize": 8.5, "textcoords": "offset points"}
+    look: dict[str, Any] = {
+        "color": GRAY,
+        "fontsize": 8.5,
+        "textcoords": "offset points",
+        "bbox": TEXT_BOX,
+        "zorder": 1.5,
+    }
     axes.annotate("your link", (bandwidth, 1.0), xycoords=axes.get_xaxis_transform(), xytext=(3, -11), **look)
     axes.annotate("target", (1.0, target), xycoords=axes.get_yaxis_transform(), xytext=(3, -3), **look)
     extra = []

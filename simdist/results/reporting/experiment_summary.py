@@ -164,7 +164,7 @@ def _describe_network(comparison: Comparison) -> str:
     if latency := _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one):
         parts.append(f"latency {latency}")
     if inner := _list_values(format_setting("network.bandwidth", one.get("island_bandwidth")) for one in networks):
-        parts.append(f"{inner} within islands")
+        parts.append(f"{inner} within sites")
     return ", ".join(filter(None, parts))
 
 

@@ -7,20 +7,24 @@ The static figures remain for printing and for browsers without JavaScript.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_over_seeds
+from simdist.results.compare.fastest_ranges import (
+    find_fastest_ranges,
+)
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.methods import Method
-from simdist.results.compare.ranking import find_crossovers
+from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.traffic import accumulate_slow_link_bytes
 from simdist.results.figures.bytes import traffic_name
+from simdist.results.figures.fastest_ranges import get_range_color
 from simdist.results.figures.loss import loss_limits, mean_loss_curve
-from simdist.results.figures.style import assign_styles, loss_label
+from simdist.results.figures.style import LineStyle, assign_styles, loss_label
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.io.schemas import Column
 from simdist.results.reporting.headline import state_winner
@@ -31,6 +35,11 @@ REPLACED_FIGURES = ("loss_vs_steps", "loss_vs_bytes", "loss_vs_time")
 #: maximum numbers of points per curve and of ledger rows
 MAX_POINTS, MAX_LEDGER_ROWS = 300, 400
 LEDGER_KEYS = ("purpose", "axis", "tensor", "codec")
+#: Plotly's names of the markers in ``LINE_STYLES``
+_SYMBOLS = {
+    "o": "circle", "s": "square", "^": "triangle-up", "D": "diamond", "v": "triangle-down", "P": "cross", "X": "x",
+    "*": "star", "<": "triangle-left", ">": "triangle-right",
+}  # fmt: skip
 
 
 def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
@@ -46,29 +55,62 @@ def build_target_data(comparisons: Sequence[Comparison]) -> dict[str, Any]:
     rates, styles = comparisons[0].timings.common, assign_styles(comparisons[0])
     return {
         "rates": rates,
-        "styles": {label: {"color": one.color, "dashes": _svg_dashes(one.dashes)} for label, one in styles.items()},
-        "stops": [*map(_describe_stop, comparisons)],
+        "baseline": (comparisons[0].baseline or comparisons[0].shown[0]).label,
+        "styles": {label: _describe_style(one) for label, one in styles.items()},
+        "stops": [_describe_stop(one, styles) for one in comparisons],
     }
 
 
-def _describe_stop(comparison: Comparison) -> dict[str, Any]:
-    target, alone, rates = comparison.target, comparison.one_site, comparison.timings.common
+def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str, Any]:
+    target = comparison.target
+    alone = comparison.one_site
     logs = {label: mean_over_seeds([*comparison.network_log_times[label].values()]) for label in comparison.reaching}
-    seconds = {label: np.exp(one.mean) for label, one in logs.items()}
-    by_rate = {label: dict(zip(rates, one.tolist(), strict=True)) for label, one in seconds.items() if rates}
+    near = find_near_misses(comparison)
+    lines = [
+        {
+            "name": label,
+            "points": _list_points(comparison.time_curves[label].items()),
+            "factor": _to_json(np.exp(one.half_width)),
+        }
+        for label, one in logs.items()
+    ]
+    lines += [
+        {
+            "name": label,
+            "points": _list_points(zip(comparison.timings.common, miss.seconds, strict=False)),
+            "miss": miss.text,
+        }
+        for label, miss in near.items()
+    ]
+    rated = [one.label for one in comparison.shown if not one.lacks_loss(target.kind)]
     return {
         "text": target.text,
         "goal": target.goal,
         "loss": target.plain_loss,
         "winners": [state_winner(comparison, at) for at in range(len(comparison.timed_networks))],
-        "lines": [
-            {"name": label, "seconds": _to_json(seconds[label]), "factor": _to_json(np.exp(one.half_width))}
-            for label, one in logs.items()
-        ],
-        "missed": [one.label for one in comparison.shown if one.label not in logs and not one.lacks_loss(target.kind)],
+        "lines": lines,
+        "missed": [label for label in rated if label not in (*logs, *near)],
         "alone": alone and {"name": alone.label, "seconds": alone.seconds},
-        "crossovers": [float(f"{rate:.2g}") for rate, _, _ in find_crossovers(by_rate)],
+        "ranges": [
+            {
+                "low": one.low,
+                "high": one.high,
+                "names": one.names,
+                "color": get_range_color(one, styles),
+                "end": one.end and one.end.text,
+            }
+            for one in find_fastest_ranges(comparison)
+        ],
     }
+
+
+def _list_points(points: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+    return [(rate, float(f"{seconds:.5g}")) for rate, seconds in points]
+
+
+def _describe_style(style: LineStyle) -> dict[str, Any]:
+    fill = style.keywords()["markerfacecolor"]
+    return {"color": style.color, "dashes": _svg_dashes(style.dashes), "symbol": _SYMBOLS[style.marker], "fill": fill}
 
 
 def _curves(comparison: Comparison) -> dict[str, Any]:
@@ -92,8 +134,7 @@ def _curves(comparison: Comparison) -> dict[str, Any]:
         keep = np.unique(np.linspace(0, len(steps) - 1, min(MAX_POINTS, len(steps))).astype(int))
         return {
             "name": method.label,
-            "color": styles[method.label].color,
-            "dashes": _svg_dashes(styles[method.label].dashes),
+            **_describe_style(styles[method.label]),
             "loss": _to_json(losses.mean[keep]),
             "half": _to_json(losses.half_width[keep]) if losses.count > 1 else None,
             "steps": _to_json(steps[keep]),

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import math
 import textwrap
-from functools import partial
-from itertools import groupby
+from typing import NamedTuple
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
-from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.fastest_ranges import (
+    FastestRange,
+    describe_imprecision,
+    find_fastest_ranges,
+)
+from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
+from simdist.results.compare.missed_targets import compare_at_shared_loss, find_near_misses, find_shared_loss
 from simdist.results.compare.ranking import Verdict
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.launched_scripts import describe_memory_shortage
@@ -33,24 +38,99 @@ _GAP = "  "
 _MIN_LABEL_WIDTH = 12
 
 
-def state_conclusion(comparison: Comparison) -> str:
-    """Return the report's conclusion.
+class Conclusion(NamedTuple):
+    """The answer of a report at one target.
 
-    It says when distributing beats one site, which method reaches the target loss first at which bandwidth, and which
-    methods have the lowest final loss and the fewest bytes.
+    Attributes:
+        statements: sentences, of which the last introduces ``ranges`` if there are any.
+        ranges: each range of bandwidth, with the name of what is fastest there and a remark in parentheses, if any.
+        notes: definitions and qualifications.
     """
-    count = len(comparison.shown)
-    scope = f"Among the {count} methods shown: " if count < len(comparison.methods) else ""
-    if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
-        scope = f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory. {scope}"
+
+    statements: list[str]
+    ranges: list[tuple[FastestRange, str, str]]
+    notes: list[str]
+
+
+def build_conclusion(comparison: Comparison) -> Conclusion:
+    """Return what is fastest in each range of bandwidth or, without ranges, the best time, final loss and bytes."""
+    statements = []
     if comparison.mixes_revisions:
-        scope = f"These runs mix numerics revisions, so this comparison is unreliable. {scope}"
+        statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
+    if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
+        statements.append(f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory.")
+    if len(comparison.shown) < len(comparison.methods):
+        statements.append(f"Among the {len(comparison.shown)} methods shown:")
     if comparison.lacks_losses:
-        return f"{scope}{_describe_steps(comparison)}. No loss was recorded; {_describe_bytes(comparison)}."
-    times = _describe_times(comparison)
-    if alone := describe_one_site(comparison):
-        times = f"{alone}. Across sites: {times}"
-    return f"{scope}{times}. {_describe_losses(comparison)}; {_describe_bytes(comparison)}."
+        statements += [f"{_describe_steps(comparison)}.", f"No loss was recorded; {_describe_bytes(comparison)}."]
+        return Conclusion(statements, [], [])
+    if ranges := find_fastest_ranges(comparison):
+        link = "the link between sites" if comparison.one_site else "the slow links"
+        statements.append(f"Fastest to {comparison.target.goal}, by bandwidth of {link}:")
+    else:
+        times = _describe_times(comparison)
+        alone = describe_one_site(comparison)
+        statements += [f"{alone}.", f"Across sites: {times}."] if alone else [f"{times}."]
+        statements.append(f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.")
+    notes = [*_explain_one_site(comparison, ranges), *describe_imprecision(ranges), *_describe_misses(comparison)]
+    return Conclusion(statements, [(one, *_name_fastest(comparison, one)) for one in ranges], notes)
+
+
+def state_conclusion(comparison: Comparison) -> str:
+    """Return the conclusion as lines of text, and another at the shared loss if too few methods reach the target."""
+    lines: list[str] = []
+    for one in filter(None, (comparison, compare_at_shared_loss(comparison))):
+        statements, ranges, notes = build_conclusion(one)
+        width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
+        rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]
+        lines += [
+            *(text for text in statements if text not in lines),
+            *rows,
+            *(text for text in notes if text not in lines),
+            "",
+        ]
+    return "\n".join(lines).rstrip()
+
+
+def _name_fastest(comparison: Comparison, fastest: FastestRange) -> tuple[str, str]:
+    if fastest.is_one_site and comparison.one_site:
+        return f"{quote_label(comparison.one_site.method)} on one site alone", ""
+    remarks = ["tied"] if len(fastest.labels) > 1 else []
+    if fastest.rivals:
+        remarks.append(f"{join_labels(fastest.rivals, 'or', 3)} may be as fast")
+    elif fastest.undecided:
+        remarks.append(f"not significant at {join_words([*map(rate_label, fastest.undecided)], limit=3)}")
+    return join_labels(fastest.labels, "or", 3), f"({'; '.join(remarks)})" if remarks else ""
+
+
+def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> list[str]:
+    """Define the one-site reference, and name the best methods across sites if its range hides one of them."""
+    if (alone := comparison.one_site) is None:
+        return []
+    workers = comparison.first_runs[alone.method].summary.get("workers")
+    verb = "takes" if alone.workers == 1 else "take"
+    notes = [f"One site alone: {alone.workers} of the {workers} workers {verb} the whole batch, without the slow link."]
+    across = find_fastest_ranges(comparison, with_one_site=False)
+    if {one.labels[0] for one in across} - {label for one in ranges for label in one.labels}:
+        parts = [one.names[0] + (f" up to {one.end.text}" if one.end else "") for one in across]
+        notes.append(f"Fastest on all sites: {', then '.join(parts)}.")
+    return notes
+
+
+def _describe_misses(comparison: Comparison) -> list[str]:
+    if not (comparison.target.exists and comparison.has_simulated_time):
+        return []
+    near = find_near_misses(comparison)
+    parts = [f"{quote_label(label)} ends {miss.text} of the target" for label, miss in [*near.items()][:2]]
+    rated = [one.label for one in comparison.shown if not one.lacks_loss(comparison.target.kind)]
+    missing = [label for label in rated if label not in (*comparison.reaching, *[*near][:2])]
+    if missing and comparison.reaching:
+        verb = "does" if len(missing) == 1 else "do"
+        every_seed = " with every seed" if comparison.seeds > 1 else ""
+        parts.append(f"{join_labels(missing, limit=3)} {verb} not reach {'it' if near else 'the target'}{every_seed}")
+    if (loss := find_shared_loss(comparison)) is not None:
+        parts.append(f"compare all methods with --target {loss:.4g}")
+    return [f"{'; '.join(parts)}."] if parts else []
 
 
 def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
@@ -59,7 +139,7 @@ def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
     if not leaders or verdict is None:
         return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
     who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
-    where, time = _describe_span([comparison.timed_networks[at][0]]), _format_log_time(best)
+    where, time = _describe_network(comparison.timed_networks[at][0]), _format_log_time(best)
     if comparison.seeds > 1 and verdict.winner and verdict.behind and len(leaders) == 1:
         time += f", a significant lead{' across sites' if comparison.one_site else ''}"
         time += "" if comparison.well_tuned else " for these settings"
@@ -86,6 +166,7 @@ def build_headline_table(comparison: Comparison) -> Table:
         for method in comparison.shown
     ]
     title, alone = f"Final {comparison.final_kind} loss and bytes per step", None
+    misses = find_near_misses(comparison)
     if target.exists and comparison.has_simulated_time:
         title = f"Final {comparison.final_kind} loss, bytes per step and simulated time to {target.goal}"
         alone = comparison.one_site
@@ -97,6 +178,9 @@ def build_headline_table(comparison: Comparison) -> Table:
             for row, method, by_seed in zip(rows, comparison.shown, logs, strict=True):
                 reached, count = sum(map(math.isfinite, by_seed)), len(by_seed)
                 mean = to_target_cell(method, [sum(by_seed) / count], unit)
+                if not reached and method.label in misses:
+                    least = misses[method.label].seconds[[name for name, _ in comparison.timed_networks].index(place)]
+                    mean = Cell(f">{geomean_cell(mean_interval([math.log(least)]), unit).text}", exported=mean.text)
                 row.append(Cell(f"{reached}/{count} seeds") if 0 < reached < count else mean)
             reference += [geomean_cell(mean_interval([math.log(alone.seconds)]), unit)] if alone else []
         if alone:
@@ -114,7 +198,10 @@ def build_headline_table(comparison: Comparison) -> Table:
         return Table("headline", title, header, rows, note).select_columns({*header} - {"final loss"})
     runs = {method.label: method.runs for method in comparison.shown}
     groups = [*runs.values(), *([runs[alone.method]] if alone else [])]
-    return add_epsilon_column(Table("headline", title, header, rows, note), groups).mark_origin(comparison.origin)
+    if any(isinstance(cell, Cell) and cell.text.startswith(">") for row in rows for cell in row):
+        note += " A time after > is that of a whole run that ends just short of the target."
+    table = Table("headline", title, header, rows, note, target=target.goal if target.exists else "", target_column=1)
+    return add_epsilon_column(table, groups).mark_origin(comparison.origin)
 
 
 def format_headline_table(comparison: Comparison, width: int = 100) -> str:
@@ -139,7 +226,7 @@ def _describe_steps(comparison: Comparison) -> str:
         least = min(times.values())
         leaders = [label for label, seconds in times.items() if seconds <= least * (1 + TIE_TOLERANCE)]
         who = _name_methods(comparison, leaders)
-        by_leaders.setdefault(who, []).append(seconds_text(least) + _describe_span([place]))
+        by_leaders.setdefault(who, []).append(seconds_text(least) + _describe_network(place))
     if len(comparison.shown) == 1:
         return f"A step of {who} takes a simulated {join_words(by_leaders[who])}"
     shortest = (f"{join_words(times)} ({who})" for who, times in by_leaders.items())
@@ -159,7 +246,7 @@ def _describe_times(comparison: Comparison) -> str:
         return f"No method reaches {goal}{every_seed}"
     if len(reaching) == 1:
         times = [
-            _format_log_time(means[reaching[0]][at]) + _describe_span([networks[at]])
+            _format_log_time(means[reaching[0]][at]) + _describe_network(networks[at])
             for at in dict.fromkeys((0, len(networks) - 1))
         ]
         rivals = sum(not method.lacks_loss(target.kind) for method in comparison.shown) > 1
@@ -167,33 +254,18 @@ def _describe_times(comparison: Comparison) -> str:
         who = f"Only {name} reaches {goal}{every_seed}," if rivals else f"{name} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
-    ranking, find_leaders = comparison.time_ranking, partial(_find_leaders, comparison)
-    regimes = [
-        (leaders, [networks[at] for at in span]) for leaders, span in groupby(range(len(networks)), find_leaders)
-    ]
-    leaders, span = regimes[0]
+    leaders = _find_leaders(comparison, 0)  # several networks would have given ranges
     verb = "is fastest to" if len(leaders) == 1 else "tie for the shortest time to"
-    text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_span(span)}"
+    text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_network(networks[0])}"
     if others := {label: means[label][0] for label in reaching if label not in leaders}:
         other = _choose_reference(comparison, others)
         gain = paired_difference(
             *({seed: one[0] for seed, one in logs[label].items()} for label in (other, leaders[0]))
         ).mean
         if gain >= TIE_TOLERANCE:
-            where = f" at {span[0]}" if len(span) > 1 else ""
-            ratio = geomean_cell(mean_interval([gain]), RATIO_SCALES).text
-            text += f" ({ratio} as fast as {quote_label(other)}{where})"
-    # Between the two ends, only the widest regime is named; the figure shows the others.
-    widest = sorted(regimes[1:-1], key=lambda regime: -len(regime[1]))[:1]
-    for leaders, span in [*widest, *regimes[1:][-1:]]:
-        text += (
-            f"; {_name_methods(comparison, leaders)} {'leads' if len(leaders) == 1 else 'tie'}{_describe_span(span)}"
-        )
-    undecided = [_list_undecided(comparison, ranking.at(at), find_leaders(at)) for at in range(len(networks))]
-    if doubtful := sum(map(bool, undecided)):
-        over = join_labels([*dict.fromkeys(label for labels in undecided for label in labels)], limit=2)
-        where = f" at {doubtful} of {len(networks)} bandwidths" if doubtful < len(networks) else ""
-        text += f", but {'the leads are' if len(regimes) > 1 else f'the lead over {over} is'} not significant{where}"
+            text += f" ({geomean_cell(mean_interval([gain]), RATIO_SCALES).text} as fast as {quote_label(other)})"
+    if undecided := _list_undecided(comparison, comparison.time_ranking.at(0), leaders):
+        text += f", but the lead over {join_labels(undecided, limit=2)} is not significant"
     return text
 
 
@@ -263,7 +335,5 @@ def _name_methods(comparison: Comparison, labels: list[str], starts_sentence: bo
     return join_labels(labels, limit=3)
 
 
-def _describe_span(networks: list[str]) -> str:
-    if networks == [OWN_NETWORK]:
-        return ""
-    return f" at {join_words(networks)}" if len(networks) < 3 else f" from {networks[0]} to {networks[-1]}"
+def _describe_network(name: str) -> str:
+    return "" if name == OWN_NETWORK else f" at {name}"

@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -18,22 +18,30 @@ import jinja2
 from simdist.errors import InputError, format_command
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.compare.fastest_ranges import (
+    FastestRange,
+    find_fastest_ranges,
+)
 from simdist.results.compare.labels import find_differing_settings, join_labels
+from simdist.results.compare.missed_targets import compare_at_shared_loss
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.config_diff import flatten_config
 from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
+from simdist.results.figures.fastest_ranges import get_range_color
+from simdist.results.figures.style import assign_styles
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data, build_target_data
-from simdist.results.reporting.headline import build_headline_table, state_conclusion
+from simdist.results.reporting.headline import build_conclusion, build_headline_table, state_conclusion
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
 from simdist.results.summary_tables.budgets import build_budget_table, build_loss_in_time_table
 from simdist.results.summary_tables.comparison import (
     describe_one_site,
+    mark_near_misses,
     method_table,
     setting_table,
     step_time_table,
@@ -54,11 +62,21 @@ __all__ = [
     "choose_report_folder",
     "compare",
     "report",
+    "write_figures",
     "write_report",
 ]
 
 #: the first of these figures that can be drawn goes on the first screen
-_LEAD_FIGURES = ("time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "loss_vs_time", "loss_vs_steps", "time_split")
+_LEAD_FIGURES = (
+    "shared_time_vs_bandwidth",
+    "time_vs_bandwidth",
+    "nu_vs_rank",
+    "loss_by_rank",
+    "loss_vs_time",
+    "loss_vs_steps",
+    "time_split",
+)
+_MAX_SETTING_COLUMNS = 6
 _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 
 
@@ -93,9 +111,7 @@ def write_report(
     figures = draw_all(comparison, used, figure_width)
     page = folder / "report.html"
     try:
-        if not page.exists():  # a placeholder marks the figures as simdist's if this is interrupted
-            folder.mkdir(parents=True, exist_ok=True)
-            page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>This report was not finished.", encoding="utf-8")
+        _claim_folder(folder)
         if used.rows:
             used.write(folder / "figures")
         images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
@@ -106,6 +122,24 @@ def write_report(
     except OSError as error:
         raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
+
+
+def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
+    """Write only these figures to a report's folder, and return their PNG files. Raise InputError if that fails."""
+    try:
+        _claim_folder(folder)
+        return [save_figure(one.figure, folder / "figures" / one.name)[0] for one in figures if one.figure is not None]
+    except OSError as error:
+        raise InputError(f"cannot write figures to {folder}: {error}; choose another folder with --out") from error
+
+
+def _claim_folder(folder: Path) -> None:
+    """Write a placeholder page if there is no report yet, which marks the figures as simdist's."""
+    page = folder / "report.html"
+    if not page.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        text = "This report was not finished. <code>simdist report</code> writes all of it."
+        page.write_text(f"<!doctype html>{_GENERATOR_TAG}<p>{text}", encoding="utf-8")
 
 
 def choose_report_folder(paths: Sequence[Path], out: Path | None) -> Path:
@@ -141,6 +175,9 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates = [winners, baseline_table(comparison), method_table(comparison)]
     candidates += [build_loss_in_time_table(comparison), build_budget_table(comparison)]
     candidates += [*time_tables(comparison), step_time_table(comparison), setting_table(comparison)]
+    candidates = [mark_near_misses(table, comparison) for table in candidates]
+    if shared := compare_at_shared_loss(comparison):
+        candidates.append(replace(time_tables(shared)[0], name="shared_times"))
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [table.mark_origin(comparison.origin) for table in candidates if table.rows]
@@ -158,6 +195,7 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
+        "fastest": [_export_range(one) for one in find_fastest_ranges(comparison)],
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
@@ -167,6 +205,11 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
             for name, rows in records.items()
         },
     }
+
+
+def _export_range(fastest: FastestRange) -> dict[str, Any]:
+    bounds = [fastest.start.low, fastest.start.high] if fastest.start else None
+    return {"from": fastest.low, "to": fastest.high, "methods": [*fastest.labels], "from_bounds": bounds}
 
 
 def _to_json(value: Any) -> Any:
@@ -200,11 +243,15 @@ def _render(
 ) -> str:
     losses = choose_target_stops(comparison)
     stops = [*comparison.vary_target(losses)] if losses else []
-    targets = {**build_target_data(stops), "start": losses.index(comparison.target.loss)} if stops else None
+    shared = compare_at_shared_loss(comparison)
+    first = shared if shared and shared.target.loss in losses else comparison
+    targets = {**build_target_data(stops), "start": losses.index(first.target.loss)} if stops else None
     return _template().render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
-        state_conclusion=state_conclusion,
+        first=first,
+        build_conclusion=build_conclusion,
+        get_range_color=partial(get_range_color, styles=assign_styles(comparison)),
         definitions=define_labels(comparison),
         build_headline_table=build_headline_table,
         stops=stops,
@@ -250,13 +297,18 @@ def _title(comparison: Comparison) -> str:
 
 
 def _differences_table(runs: Sequence[Run]) -> Table:
-    """Tabulate the settings that differ, with one row per run because runs usually outnumber settings."""
+    """Tabulate the settings that differ, with one row per run, and in one cell if their columns would not fit."""
     differ = find_differing_settings([run.scenario for run in runs])
     rows = [
         [run.label, *("–" if values[at] is None else str(values[at]) for values in differ.values())]
         for at, run in enumerate(runs)
     ]
-    return Table("differ", "Settings that differ between the runs", ["run", *differ], rows if differ else [])
+    header = ["run", *differ]
+    if len(differ) > _MAX_SETTING_COLUMNS:
+        header = ["run", "settings"]
+        for row in rows:
+            row[1:] = [", ".join(f"{key}={text}" for key, text in zip(differ, row[1:], strict=True) if text != "–")]
+    return Table("differ", "Settings that differ between the runs", header, rows if differ else [])
 
 
 def _loss_definitions(runs: Sequence[Run]) -> dict[str, str]:

@@ -59,6 +59,8 @@ class Table:
         rows: one cell per column; a plain string is a cell without a numeric value.
         note: footnotes, one per line.
         origin: where the figures come from, if not from training; a column of the CSV, which has no title.
+        target: the target of the times, if the header does not give it; also a column of the CSV.
+        target_column: the index of that column; by default it is the last.
     """
 
     name: str
@@ -67,6 +69,8 @@ class Table:
     rows: Sequence[Sequence[Cell | str]]
     note: str = ""
     origin: str = ""
+    target: str = ""
+    target_column: int | None = None
 
     def mark_origin(self, origin: str) -> Table:
         """Return a copy whose title and CSV state ``origin``, or the table itself if that is empty."""
@@ -105,7 +109,10 @@ class Table:
     def csv(self) -> str:
         """Format the table's values as CSV, with interval bounds in separate columns."""
         records = [record | ({"origin": self.origin} if self.origin else {}) for record in self.records()]
-        header = list(dict.fromkeys(name for record in records for name in record)) or self.header
+        header = list(dict.fromkeys(name for record in records for name in record)) or [*self.header]
+        if self.target:
+            header.insert(self.target_column or len(header), "target")
+            records = [record | {"target": self.target} for record in records]
         return format_csv(header, ([record.get(name) for name in header] for record in records))
 
     def latex(self) -> str:

@@ -36,7 +36,7 @@ def baseline_table(comparison: Comparison) -> Table:
         row: Row = [method.label, _loss_cell(comparison.final_losses, method.label, baseline.label)]
         rows.append([*row, *(_speedup_cells(times, comparison.final_losses, method, baseline) if times else [])])
     note = "* Significant at the 95% level, paired by seed." if comparison.seeds > 1 else ""
-    return Table("baseline", title, header, rows, note)
+    return Table("baseline", title, header, rows, note, target=target.goal if times else "")
 
 
 def _loss_cell(losses: Mapping[str, Mapping[int, float]], method: str, baseline: str) -> Cell:

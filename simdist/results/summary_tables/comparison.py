@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from simdist.results.compare.grouping import format_hyperparameters
 from simdist.results.compare.labels import join_labels, quote_label, rate_label
 from simdist.results.compare.loss_metrics import Target, describe_smoothing, final_loss
 from simdist.results.compare.methods import Method
+from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.ranking import Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.io.tuning_file import TuningRecord
@@ -207,6 +209,18 @@ def to_target_cell(method: Method, logs: Sequence[float], units: Sequence[tuple[
     return Cell("never" if all(run.finished or run.diverged for run in method.runs) else "not so far")
 
 
+def mark_near_misses(table: Table, comparison: Comparison) -> Table:
+    """Show a near miss as its distance from the target instead of as ``never``, which JSON and CSV keep."""
+    misses = find_near_misses(comparison)
+
+    def mark(label: Cell | str, cell: Cell | str) -> Cell | str:
+        if label in misses and isinstance(cell, Cell) and cell.text.startswith("never"):
+            return replace(cell, text=cell.text.replace("never", misses[str(label)].text, 1), exported=cell.text)
+        return cell
+
+    return replace(table, rows=[[mark(row[0], cell) for cell in row] for row in table.rows])
+
+
 def time_tables(comparison: Comparison) -> list[Table]:
     """Return two tables of simulated time by method and bandwidth: to reach the target loss, and for the whole run."""
     rates, target = comparison.timings.common, comparison.target
@@ -222,7 +236,7 @@ def time_tables(comparison: Comparison) -> list[Table]:
         ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.averaged_runs] for table in under]
         whole.append([method.label, *(Cell(seconds_text(mean), mean) for mean in map(statistics.fmean, ends))])
     return [
-        Table("times", f"Simulated time to {target.goal}", header, reached),
+        Table("times", f"Simulated time to {target.goal}", header, reached, target=target.goal),
         Table("whole_runs", "Simulated time of whole runs", header, whole),
     ]
 

@@ -42,19 +42,12 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
     """
     if (site := build_one_site_overrides(scenario)) is None:
         raise InputError("all workers are at one site already")
-    if site.keys() & {"mesh.shards", "mesh.stages", "mesh.tensor"}:
-        raise InputError("a replica's workers do not fit one site")
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         raise InputError("the sites have unequal shares of the batch")
-    factor, uneven = divmod(scenario.mesh.replicas, site["mesh.replicas"])
-    if uneven:
-        raise InputError(f"the batch does not divide among the {site['mesh.replicas']} replicas of one site")
-    accumulated = {"accumulate": scenario.accumulate * factor}
-    layouts: list[dict[str, Any]] = [accumulated, {**accumulated, "accumulate_sync": "every"}]
-    # In a pipeline, more micro-batches are faster than larger ones.
-    if isinstance(batch := getattr(scenario.workload, "batch", None), int) and scenario.mesh.stages == 1:
-        layouts.insert(0, {"workload.batch": batch * factor})
-    for layout in layouts:
+    list_layouts = (
+        _list_merged_stages if site.keys() & {"mesh.shards", "mesh.stages", "mesh.tensor"} else _list_larger_batches
+    )
+    for layout in list_layouts(scenario, site):
         alone = override(scenario, {**site, **layout, "engine": {}})
         recorded, steps = plan_whole_run(alone, build_meta_task(override(alone, {"steps": 1})))
         if recorded.bottleneck_bytes_per_step:
@@ -64,3 +57,41 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
     raise InputError(
         f"the run does not fit one site, where it needs {format_size(recorded.memory.reserved())} per worker"
     )
+
+
+def _list_larger_batches(scenario: Scenario, site: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return overrides that give the global batch to the whole replicas of a site, the fastest first."""
+    factor, uneven = divmod(scenario.mesh.replicas, site["mesh.replicas"])
+    if uneven:
+        raise InputError(f"the batch does not divide among the {site['mesh.replicas']} replicas of one site")
+    accumulated = {"accumulate": scenario.accumulate * factor}
+    layouts: list[dict[str, Any]] = [accumulated, {**accumulated, "accumulate_sync": "every"}]
+    # In a pipeline, more micro-batches are faster than larger ones.
+    if isinstance(batch := getattr(scenario.workload, "batch", None), int) and scenario.mesh.stages == 1:
+        layouts.insert(0, {"workload.batch": batch * factor})
+    return layouts
+
+
+def _list_merged_stages(scenario: Scenario, site: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return overrides that fit a pipeline into a site, the fewest stages first.
+
+    Each stage keeps its shards, on which the losses of some optimizers depend.
+    """
+    mesh = scenario.mesh
+    kept = {"mesh.shards": mesh.shards, "mesh.tensor": mesh.tensor, "mesh.experts": mesh.experts}
+    sizes = kept | site
+    groups, uneven = divmod(sizes["mesh.shards"] * sizes["mesh.tensor"], mesh.shards * mesh.tensor)
+    micro_batches = mesh.replicas * scenario.accumulate
+    layouts = []
+    for stages in range(1, min(groups, mesh.stages) + 1):
+        replicas, spare = divmod(groups, stages)
+        if not (uneven or spare or micro_batches % replicas):
+            layout: dict[str, Any] = {
+                "mesh.replicas": replicas,
+                "mesh.stages": stages,
+                "accumulate": micro_batches // replicas,
+            }
+            layouts.append(kept | layout)
+    if not layouts:
+        raise InputError("a replica's workers do not fit one site")
+    return layouts

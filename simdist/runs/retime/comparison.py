@@ -12,9 +12,11 @@ from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare
 from simdist.results.compare.labels import join_labels
+from simdist.results.compare.missed_targets import compare_at_shared_loss
 from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Retiming, Run, get_bandwidth
+from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import read_repeated_steps, read_timing_config, reject_time_overflow
 from simdist.runs.retime.required_bandwidth import BOTTLENECK_FACTOR
 from simdist.scenario.link_rates import UNLIMITED_WINDOW, depends_on_bandwidth
@@ -27,7 +29,7 @@ DEFAULT_BANDWIDTHS = (1e8, 3e8, 1e9, 3e9, 1e10, 3e10, 1e11, 4e11)
 def build_comparison(
     paths: Sequence[Path], target: float | str | None = None, by: Sequence[str] | None = None, trusted: Any = ()
 ) -> Comparison:
-    """Compare the runs below ``paths``, adding one site alone and the bandwidths that imported runs lack.
+    """Compare the runs below ``paths``, with a one-site baseline, and retime imported curves and crossovers.
 
     Args:
         target, by: see :func:`simdist.results.compare.comparison.compare`.
@@ -36,11 +38,15 @@ def build_comparison(
     """
     with block_scenario_imports(trusted):
         comparison = compare(paths, target, by, _add_bandwidths)
-        return _add_one_site(replace(comparison, notes=_check_window(comparison)), bool(trusted))
+        comparison = _add_one_site(replace(comparison, notes=_check_window(comparison)), bool(trusted))
+        comparison = replace(comparison, timings=refine_crossovers(comparison))
+        if shared := compare_at_shared_loss(comparison):
+            comparison = replace(comparison, timings=refine_crossovers(shared))
+        return comparison
 
 
 def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
-    """Plan the synchronous methods whose replicas cross the slow links on one site, or note why that is impossible."""
+    """Plan the synchronous methods that cross the slow links on one site, or note why that is impossible."""
     if not comparison.target.exists or len(comparison.shown) * len(comparison.timings.common) < 2:
         return comparison
     slow = comparison.traffic.get("slow-link", {})
@@ -74,10 +80,11 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
 
 
 def _can_leave_sites(run: Run) -> bool:
-    """Return whether a run has several replicas, and data that any of them could read."""
+    """Return whether a run has several replicas or stages, and data that any of them could read."""
     settings = flatten_config(run.scenario)
     is_planned = run.finished and not run.scenario_edited and (run.path / "program.json").is_file()
-    return is_planned and settings.get("mesh.replicas", 1) != 1 and not settings.get("workload.partition.name")
+    is_spread = any(settings.get(key, 1) != 1 for key in ("mesh.replicas", "mesh.stages"))
+    return is_planned and is_spread and not settings.get("workload.partition.name")
 
 
 def _check_window(comparison: Comparison) -> list[str]:

@@ -71,7 +71,7 @@ def test_crossover_of_two_runs_is_where_their_step_times_balance(write_run, tmp_
 def test_a_third_run_can_win_between_two_bandwidths() -> None:
     lines = {"a": {1e6: 1.0, 1e8: 100.0}, "b": {1e6: 100.0, 1e8: 1.0}, "c": {1e6: 4.0, 1e8: 4.0}}
     assert [region.label for region in find_fastest_regions(lines)] == ["a", "c", "b"]
-    assert find_crossovers(lines)[0][0] == pytest.approx(4e6)
+    assert find_crossovers(lines)[0][0] == pytest.approx(1e6 / 0.97)
 
 
 def test_equal_runs_do_not_cross() -> None:

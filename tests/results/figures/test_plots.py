@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import UserDict
 from functools import cache, partial
 from pathlib import Path
@@ -55,7 +54,8 @@ def lines(axes, labels=("AdamW", "Dion")) -> list:
 def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
     omitted = {name: drawn.applicable for name, drawn in figures.items() if drawn.figure is None}
     assert omitted == dict.fromkeys(
-        ("nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"), False
+        ("shared_time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"),
+        False,
     )
 
 
@@ -115,14 +115,19 @@ def test_bandwidth_ticks_read_as_rates(figures) -> None:
     assert ticks == ["10 Mbit/s", "100 Mbit/s", "1 Gbit/s", "10 Gbit/s"]
 
 
-def test_crossover_is_marked_and_one_seed_names_no_winner(figures) -> None:
+def test_crossover_is_marked_between_the_names_of_the_fastest(figures) -> None:
     axes = figures["time_vs_bandwidth"].figure.axes[0]
     [mark] = [line for line in axes.lines if line.get_gid() == "crossover"]
-    # Seconds a step are 0.01 + 3.2e7/B and 0.02 + 3.2e6/B: straight log-log lines between 1 and 10 Gbit/s.
-    before, after = math.log(0.042 / 0.0232), math.log(0.0132 / 0.02032)
-    assert mark.get_xdata()[0] == pytest.approx(1e9 * 10 ** (before / (before - after)), rel=1e-6)
-    texts = [text.get_text() for text in axes.texts]
-    assert texts == ["3.8 Gbit/s"]
+    # Seconds a step are 0.01 + 3.2e7/B and 0.02 + 3.2e6/B.
+    assert mark.get_xdata()[0] == pytest.approx(2.88e9)
+    assert [text.get_text() for text in axes.texts] == ["Dion", "AdamW", "2.9 Gbit/s"]
+
+
+def test_speedup_equals_the_ratio_of_step_times(figures) -> None:
+    adamw, dion = lines(figures["speedup_vs_bandwidth"].figure.axes[0])
+    rates = dion.get_xdata()
+    assert adamw.get_ydata() == pytest.approx(1)
+    assert dion.get_ydata() == pytest.approx((0.01 + 3.2e7 / rates) / (0.02 + 3.2e6 / rates))
 
 
 def test_names_on_the_map_stay_on_it(write_run, tmp_path: Path) -> None:
@@ -216,6 +221,8 @@ def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, t
     figures = drawn_from(tmp_path)
     reasons = {name: drawn.reason for name, drawn in figures.items() if drawn.figure is None}
     assert set(reasons) == {
+        "speedup_vs_bandwidth",
+        "shared_time_vs_bandwidth",
         *("time_vs_bandwidth", "best_method", "best_by_workers", "pareto", "nu_vs_steps", "drift_vs_steps"),
         *("nu_vs_rank", "loss_by_rank", "data_shards", "replica_drift"),
     }

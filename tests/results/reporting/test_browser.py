@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from simdist.results.compare.fastest_ranges import find_fastest_ranges
 from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.target_stops import choose_target_stops
@@ -93,18 +94,27 @@ def check_targets(page, comparison):
     start, alone = page.inner_text("#conclusion"), "AdamW on one site alone"
     for loss, winners in ((1.2, [alone, alone, "AdamW"]), (1.4, [alone, DION, "AdamW"]), (3.0, [alone, DION, DION])):
         expected = move_target(page, comparison, loss)
-        assert page.inner_text("#conclusion") == state_conclusion(expected)
+        assert page.inner_text("#conclusion").split() == state_conclusion(expected).split()
+        shapes = page.locator("#race .drawn").evaluate("chart => chart.layout.shapes")
+        shaded = [(one["x0"], one["x1"]) for one in shapes if one.get("name") == "range"]
+        assert shaded == [(one.low, one.high) for one in find_fastest_ranges(expected)]
         table = build_headline_table(expected)
         assert page.locator("#headline td").all_inner_texts() == [text for row in table.texts for text in row]
         assert ("not reached" in page.text_content("#race")) == (loss < 1.3)
         assert f"target {loss:g}" in page.text_content("#curves")
-        drawn = page.locator("#race .drawn").evaluate("chart => [chart.data[0].y, chart.data.at(-1).y]")
+        drawn = page.locator("#race .drawn").evaluate("chart => [chart.data[0].y, chart.data.at(-2).y]")
         assert drawn == [pytest.approx([cell.value for cell in table.rows[row][-3:]], rel=1e-4) for row in (0, -1)]
         for at, winner in enumerate(winners):
             page.get_by_role("slider", name="Bandwidth").fill(str(at))
             assert page.inner_text("#winner") == f"{winner} {state_winner(expected, at)[1]}"
     page.click("#sliders button")
     assert page.inner_text("#conclusion") == start
+    page.get_by_label("as speedup").check()
+    dion = page.locator("#race .drawn").evaluate("chart => chart.data[2]")
+    gain = comparison.mean_log_times["AdamW"] - comparison.mean_log_times[DION]
+    assert dion["y"] == pytest.approx(np.exp(gain), rel=1e-3)
+    assert dion["marker"]["symbol"] == "square"
+    page.get_by_label("as speedup").uncheck()
 
 
 def check_downloads(page, comparison, folder):
@@ -183,11 +193,13 @@ def check_layout(page):
     assert "`" not in page.inner_text("body")
     page.get_by_label("Loss against").select_option(index=0)
     page.get_by_label("log x-axis").check()
-    for width in (360, 900, 1400):
+    for width in (360, 900, 1366):
         page.set_viewport_size({"width": width, "height": 800})
         for chart in page.locator(".drawn").all():
             chart.locator(f".main-svg[width='{chart.bounding_box()['width']:g}']").first.wait_for()
         assert page.evaluate("findLayoutFaults()") == [], width
+        assert page.locator("#race .nsewdrag").evaluate("plot => plot.getBoundingClientRect().bottom + scrollY") < 750
+    assert page.locator(".wide, pre").evaluate_all("all => all.every(box => box.scrollWidth <= box.clientWidth + 1)")
 
 
 def test_curves_are_those_of_the_figures_and_every_network_is_there(write_run, tmp_path: Path) -> None:

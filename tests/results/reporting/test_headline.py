@@ -21,27 +21,6 @@ def set_slow_bytes(folder, size):
     path.write_text(json.dumps({**json.loads(path.read_text()), "bottleneck_bytes_per_step": size}))
 
 
-def test_conclusion_names_the_leader_on_each_side_of_a_crossover(write_run, tmp_path):
-    write_run("a", retimed=RATES)
-    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
-    slow, fast = state_conclusion(compare([tmp_path])).split(". ")[0].split("; ")
-    # equal curves; at 10 Mbit/s a step takes 0.81 s against 0.1 s
-    assert slow.startswith("Dion")
-    assert "10 Mbit/s and 100 Mbit/s" in slow
-    assert "8.1×" in slow
-    assert fast.startswith("AdamW")
-    assert "1 Gbit/s and 10 Gbit/s" in fast
-
-
-def test_conclusion_names_the_leader_between_two_crossovers(write_run, tmp_path):
-    write_run("a", retimed=RATES)
-    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
-    write_run("c", optimizer="muon", sent=1e4, flop_seconds=0.05, retimed=RATES)
-    clauses = state_conclusion(compare([tmp_path])).split(". ")[0].split("; ")
-    assert [clause.split()[0] for clause in clauses] == ["Muon", "Dion", "AdamW"]
-    assert "100 Mbit/s" in clauses[1]
-
-
 def seeds(optimizer, rates):
     return [{"optimizer": optimizer, "rate": rate, "settings": {"seed": seed}} for seed, rate in enumerate(rates)]
 
@@ -65,13 +44,13 @@ def seeds(optimizer, rates):
         (seeds("adamw", [0.02, 0.03]) + seeds("muon", [0.032, 0.021]), None, "over AdamW is not significant"),
     ],
 )
-def test_any_input_gives_two_sentences_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
+def test_any_input_gives_a_few_lines_and_a_narrow_table(write_run, tmp_path, runs, target, expected):
     for at, options in enumerate(runs):
         write_run(f"run{at}", **options)
     comparison = compare([tmp_path], target)
     conclusion, table = state_conclusion(comparison), format_headline_table(comparison)
     assert expected in conclusion
-    assert len(conclusion.split(". ")) == 2
+    assert len(conclusion.splitlines()) <= 3
     assert not {"nan", "inf"} & {*conclusion.split(), *table.split()}
     assert max(map(len, table.splitlines())) <= 100
 

@@ -44,7 +44,7 @@ def test_the_reference_equals_a_run_on_one_site(distributed, tmp_path):
 
 def test_the_first_screen_shows_the_reference_and_the_device(distributed):
     comparison = build_comparison([distributed.folder])
-    assert "pays only from" in state_conclusion(comparison)
+    assert "One site alone: 1 of the 2 workers" in state_conclusion(comparison)
     assert build_headline_table(comparison).rows[-1][-1].value == pytest.approx(comparison.one_site.seconds)
     [line] = [line for line in plot_time_vs_bandwidth(comparison).axes[0].lines if line.get_gid() == "one site"]
     assert line.get_ydata()[0] == comparison.one_site.seconds
@@ -56,6 +56,7 @@ def test_the_first_screen_shows_the_reference_and_the_device(distributed):
     [
         {"schedule": "diloco"},
         {"wire.grads": "int8"},
+        {"wire.activations": "int8", "mesh.stages": 2},
         {"wire.factors": "sign"},
         {"compression.replicas": "powersgd"},
         {"clip_grad_norm": 1, "clip_grad_scope": "replica"},
@@ -94,3 +95,18 @@ def test_a_method_that_misses_the_target_has_a_reference_at_easier_ones(distribu
     [easier] = missed.vary_target([reached.target.loss])
     assert (missed.one_site, easier.one_site) == (None, reached.one_site)
     assert ["One site" in " ".join(one.target_cautions) for one in (missed, easier)] == [True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replicas", "stages", "site"), [(1, 2, 1), (2, 2, 1), (1, 4, 2)])
+def test_a_pipeline_across_sites_equals_a_run_without_stages_on_one(tmp_path, replicas, stages, site):
+    network = {"topology": "two-level", "island_size": site, "bandwidth": "1Mbit/s"}
+    base = override(SCENARIO, {"steps": 2, "workload.depth": 4, "network": network})
+    settings = {"mesh.replicas": replicas, "mesh.stages": stages, "accumulate": 2, "schedule": "pipeline"}
+    across = simdist.run(base, tmp_path / "across", settings=settings, progress=False)
+    across.retime(bandwidth=["10Gbit/s"])
+    merged = {"mesh.replicas": site, "accumulate": 2 * replicas // site}
+    alone = simdist.run(base, tmp_path / "alone", settings=merged, progress=False)
+    np.testing.assert_allclose(alone.steps.train_loss, across.steps.train_loss, rtol=1e-9)
+    [times] = build_comparison([across.folder]).alone.values()
+    np.testing.assert_allclose(times.seconds, alone.steps.simulated_seconds, rtol=1e-9)

@@ -10,22 +10,21 @@ const format = (units, value, [size, unit] = chooseUnit(units, value)) => `${sho
 const literal = text => (text.match(/\S.{0,35}(?=\s|$)|\S{36}/gu) ?? [])
   .map(line => line.replace(/[&<>]/g, character => `&#${character.charCodeAt(0)};`)).join("<br>");
 const stroke = ({ color, dashes }) => ({ color, width: 2, dash: dashes.map(length => `${length}px`).join(",") || "solid" });
+const mark = ({ color, symbol, fill }) => ({ symbol, size: 6, color: fill, line: { color, width: 1.2 } });
 const axis = (text, more) => ({ title: { text, standoff: 8 }, automargin: true, zeroline: false, showline: true, linecolor: "#777", gridcolor: "#e4e4e4", ...more });
 // Plotly would label all nine digits of a short log axis, and 20 as "2"
 const LOG = { type: "log", minorloglabels: "complete", exponentformat: "none", separatethousands: true, nticks: 4 };
-const rule = (along, at, line, text, position) => ({
-  type: "line", layer: "below", line, label: { text, font: { size: 11, color: "#555" }, ...position },
-  ...along === "x" ? { xref: "paper", x0: 0, x1: 1, y0: at, y1: at } : { yref: "paper", y0: 0, y1: 1, x0: at, x1: at },
-});
+const limit = (low, high, isLog) => ({ autorangeoptions: { minallowed: isLog ? Math.log10(low) : low, maxallowed: isLog ? Math.log10(high) : high } });
+const note = (text, more) => ({ text, showarrow: false, font: { size: 11 }, ...more });
 
-function plot(box, traces, { height = 360, ...layout }, origin = "") {
-  const names = traces.filter(trace => trace.name).map(trace => trace.name.split("<br>"));
+function plot(box, traces, { height = 360, top = 0, ...layout }, origin = "") {
+  const names = traces.filter(trace => trace.name && trace.showlegend !== false).map(trace => trace.name.split("<br>"));
   const columns = Math.max(1, Math.floor((box.clientWidth - 70) / (50 + 6.5 * Math.max(0, ...names.flat().map(line => line.length)))));
   height += 20 * Math.ceil(names.flat().length / columns);
   box.style.height = `${height}px`;
   return Plotly.react(box, traces, {
-    margin: { l: 10, r: 28, t: origin ? 46 : 26, b: 10 }, font: { family: "system-ui, sans-serif", color: "#222" },
-    title: { text: literal(origin).replaceAll("<br>", " "), font: { size: 11 }, x: 1, xref: "paper", y: 1, yref: "paper", yanchor: "bottom", pad: { b: 5 } },
+    margin: { l: 10, r: 28, t: top + (origin ? 46 : 26), b: 10 }, font: { family: "system-ui, sans-serif", color: "#222" },
+    title: { text: literal(origin).replaceAll("<br>", " "), font: { size: 11 }, x: 1, xref: "paper", y: 1, yref: "paper", yanchor: "bottom", pad: { b: top + 5 } },
     showlegend: names.length > 0, legend: { orientation: "h", yref: "container", y: 0, yanchor: "bottom", traceorder: "normal", maxheight: 0.7, uirevision: 1 },
     // on a touch screen, dragging scrolls the page until the zoom button is pressed
     dragmode: matchMedia("(pointer: coarse)").matches ? false : "zoom", hoverlabel: { namelength: -1 }, ...layout,
@@ -36,31 +35,75 @@ function plot(box, traces, { height = 360, ...layout }, origin = "") {
   });
 }
 
-function plotTimes(box, { rates, styles }, stop, network, origin) {
-  const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...stop.lines.flatMap(line => line.seconds)));
-  const trace = (name, seconds, more) => ({
-    name: literal(name), x: rates, y: seconds.map(value => value / size), text: seconds.map(value => format(SECONDS, value)), hoverinfo: "text+name", ...more,
-  });
-  // by its uid, a line stays hidden when the target changes
+// the seconds at a bandwidth, given ascending [bandwidth, seconds]; linear in 1 / bandwidth, as in interpolation.py
+function interpolate(points, rate) {
+  const above = points.findIndex(([known]) => known >= rate);
+  if (above < 1) return points.at(above)[1];
+  const [[low, slow], [high, fast]] = points.slice(above - 1);
+  return fast + (slow - fast) * (1 / rate - 1 / high) / (1 / low - 1 / high);
+}
+
+// the shapes and labels of the ranges; `locate` gives a bandwidth's position in pixels
+function shadeRanges(ranges, locate) {
+  const STRIP = 30, CHARACTER = 6.4, shapes = [], annotations = [];
+  let occupied = -Infinity;
+  for (const { low, high, names, color, end } of ranges) {
+    const area = { type: "rect", layer: "below", x0: low, x1: high, yref: "paper", y0: 0, y1: 1, line: { width: 0 } };
+    shapes.push({ ...area, name: "range", fillcolor: `${color}17` }, { ...area, fillcolor: `${color}40`, ysizemode: "pixel", yanchor: 1, y1: STRIP });
+    const fits = Math.max(2, Math.floor((locate(high) - locate(low)) / CHARACTER));
+    const wrapped = names.map(name => name.match(new RegExp(`\\S.{0,${Math.min(fits, 36) - 1}}(?=\\s|$)|\\S+`, "gu")));
+    const lines = wrapped.find(each => each.length < 3 && each.every(line => line.length <= fits));
+    const above = { yref: "paper", y: 1, xanchor: "center", yanchor: "middle" };
+    if (lines) annotations.push(note(lines.map(literal).join("<br>"), { ...above, x: Math.log10(low * high) / 2, yshift: STRIP / 2 }));
+    if (!end) continue;
+    shapes.push({ ...area, type: "line", x0: high, line: { color: "#777", width: 1 } });
+    const half = end.length * CHARACTER / 2, shift = Math.min(0, locate(ranges.at(-1).high) + 20 - locate(high) - half);
+    if (locate(high) + shift - half < occupied) continue;  // the conclusion lists every crossover
+    occupied = locate(high) + shift + half;
+    annotations.push(note(end, { ...above, x: Math.log10(high), xshift: shift, yshift: STRIP + 8 }));
+  }
+  return { shapes, annotations, top: ranges.length ? STRIP + 14 : 0 };
+}
+
+// plots the times to a target or, given the `baseline`'s line, the speedups over it
+function plotTimes(box, { rates, styles }, stop, network, baseline, origin) {
+  const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...stop.lines.map(line => line.points.at(-1)[1])));
+  const span = Math.log10(rates.at(-1) / rates[0]), dense = Array.from({ length: 81 }, (_, at) => rates[0] * 10 ** (span * at / 80));
+  const evaluate = (points, x) => x.map(rate => baseline ? interpolate(baseline.points, rate) / interpolate(points, rate) : interpolate(points, rate) / size);
+  // returns the simulated points and the line through them; by its uid, a method stays hidden when the target changes
+  const draw = (name, uid, points, { line, marker, opacity, error_y }) => {
+    const y = evaluate(points, rates), shared = { name: literal(name), legendgroup: uid, opacity };
+    const text = y.map(value => baseline ? `${short(value)}×` : format(SECONDS, value * size));
+    return [
+      { ...shared, uid, x: rates, y, text, mode: "markers", marker, error_y, hoverinfo: "text+name", showlegend: false },
+      { ...shared, uid: `${uid}line`, x: dense, y: evaluate(points, dense), mode: "lines+markers", line, marker: { ...marker, maxdisplayed: 1 }, hoverinfo: "skip" },
+    ];
+  };
   const uid = name => `method${Object.keys(styles).indexOf(name)}`;
-  const traces = [
-    ...stop.lines.map(({ name, seconds, factor }) => trace(name, seconds, {
-      uid: uid(name), mode: "lines+markers", line: stroke(styles[name]),
-      error_y: {
-        visible: factor[0] !== null, width: 0, thickness: 1.2, color: styles[name].color,
-        array: seconds.map((value, at) => value / size * (factor[at] - 1)), arrayminus: seconds.map((value, at) => value / size * (1 - 1 / factor[at])),
-      },
-    })),
-    ...stop.missed.map(name => ({ name: literal(`${name}: not reached`), uid: uid(name), x: [rates[0]], y: [null], mode: "none" })),
-  ];
-  if (stop.alone) traces.push(trace(stop.alone.name, rates.map(() => stop.alone.seconds), { uid: "alone", mode: "lines", opacity: 0.7, line: { color: "#999", width: 4 } }));
-  const span = Math.log10(rates.at(-1) / rates[0]), share = rate => Math.log10(rate / rates[0]) / span;
-  const crossovers = stop.crossovers.map((rate, at, all) => rule("y", rate, { color: "#777", width: 1 },
-    at && share(rate) - share(all[at - 1]) < 0.05 ? "" : format(RATES, rate), { textposition: "end", textangle: -90, xanchor: "right", yanchor: "bottom" }));
+  const traces = stop.lines.flatMap(({ name, points, factor, miss }) => {
+    const y = evaluate(points, rates), style = styles[name];
+    const error_y = baseline || !factor?.[0] ? { visible: false } : {
+      width: 0, thickness: 1.2, color: style.color,
+      array: y.map((value, at) => value * (factor[at] - 1)), arrayminus: y.map((value, at) => value * (1 - 1 / factor[at])),
+    };
+    return draw(miss ? `${name}: ${miss}` : name, uid(name), points, { line: stroke(style), marker: mark(style), opacity: miss ? 0.45 : 1, error_y });
+  });
+  const values = traces.flatMap(trace => trace.y);
+  traces.push(...stop.missed.map(name => ({ name: literal(`${name}: not reached`), uid: uid(name), x: [rates[0]], y: [null], mode: "none" })));
+  if (stop.alone) {
+    traces.push(...draw(stop.alone.name, "alone", [[rates[0], stop.alone.seconds]], { line: { color: "#999", width: 4 }, marker: { color: "#999", size: 1 }, opacity: 0.7 }));
+    values.push(traces.at(-1).y.at(-1));  // its speedup on slow links would flatten the other lines
+  }
+  const isLog = !baseline || Math.max(...values) > 10 * Math.min(...values), scale = isLog ? { ...LOG, nticks: 6 } : { type: "linear" };
+  const title = baseline ? literal(`Speedup over ${baseline.name}${isLog ? " (log scale)" : ""}`) : `Simulated time (${unit}, log scale)`;
+  const limits = baseline && { ticksuffix: "×", ...limit(0.93 * Math.min(...values), 1.07 * Math.max(...values), isLog) };
+  const shading = shadeRanges(stop.ranges, rate => 0.94 * (box.clientWidth - 100) * Math.log10(rate / rates[0]) / span);
+  shading.annotations.push(note("▲", { x: Math.log10(rates[network]), yref: "paper", y: 0, yanchor: "bottom", yshift: -5, font: { color: "#0072B2" }, hovertext: "selected bandwidth" }));
+  const margin = 10 ** (0.03 * span);
   return plot(box, traces, {
-    xaxis: axis("Bandwidth per link (bit/s, log scale)", { ...LOG, tickformat: "~s", hoverformat: ".3~s" }),
-    yaxis: axis(`Simulated time (${unit}, log scale)<br>to ${literal(stop.goal)}`, { ...LOG, nticks: 6 }), hovermode: "x unified", uirevision: 1,
-    shapes: [rule("y", rates[network], { color: "rgba(0, 114, 178, 0.15)", width: 12 }, ""), ...crossovers],
+    ...shading, height: box.clientWidth < 450 ? 330 : 350, hovermode: "x unified", uirevision: baseline ? "speedup" : "time",
+    xaxis: axis("Bandwidth per link (bit/s, log scale)", { ...LOG, tickformat: "~s", hoverformat: ".3~s", ...limit(rates[0] / margin, rates.at(-1) * margin, true) }),
+    yaxis: axis(`${title}<br>to ${literal(stop.goal)}`, { ...scale, ...limits }),
   }, origin);
 }
 
@@ -73,7 +116,7 @@ function plotCurves(box, { lines, loss, limits }, { over, network, logX, logY, w
       fill, fillcolor: `${line.color}22`, line: { width: 0 }, showlegend: false, hoverinfo: "skip",
     });
     const text = line.loss.map((value, at) => value?.toPrecision(4) + (line.half?.[at] ? ` ± ${line.half[at].toPrecision(2)}` : ""));
-    const mean = { ...shared, name: literal(line.name), y: line.loss, text, hoverinfo: "x+text+name", line: stroke(line), mode: x.length > 30 ? "lines" : "lines+markers" };
+    const mean = { ...shared, name: literal(line.name), y: line.loss, text, hoverinfo: "x+text+name", line: stroke(line), mode: "lines+markers", marker: { ...mark(line), maxdisplayed: x.length > 30 ? 10 : 0 } };
     return line.half ? [edge(-1, "none"), edge(1, "tonexty"), mean] : [mean];
   });
   // unlike a range, these limits also hold after the reset button
@@ -84,7 +127,8 @@ function plotCurves(box, { lines, loss, limits }, { over, network, logX, logY, w
     xaxis: axis(over.words + (notes && ` (${notes})`) + (network && `<br>at ${network}`), { hoverformat: ",.4~r", ...logX ? LOG : { type: "linear", rangemode: "tozero" } }),
     yaxis: axis(literal(loss) + (logY ? ", log scale" : ""), { autorangeoptions, ...logY ? LOG : { type: "linear" } }),
     // a pale band, because every dash pattern may belong to a method
-    shapes: target === null ? [] : [rule("x", target, { color: "rgba(0, 0, 0, 0.14)", width: 5 }, `target ${+target.toPrecision(4)}`, { textposition: "start" })],
+    shapes: target === null ? [] : [{ type: "line", layer: "below", line: { color: "rgba(0, 0, 0, 0.14)", width: 5 }, xref: "paper", x0: 0, x1: 1, y0: target, y1: target }],
+    annotations: target === null ? [] : [note(`target ${+target.toPrecision(4)}`, { xref: "paper", x: 0, xshift: 2, y: logY ? Math.log10(target) : target, yshift: 12, bgcolor: "white" })],
   }, origin);
 }
 

@@ -63,20 +63,28 @@ function showTargets(targets, target, bandwidth) {
   target.parentNode?.after(reset);
   follow(() => {
     const template = document.querySelectorAll("template")[target.value], [who, rest] = targets.stops[target.value].winners[bandwidth.value];
-    find("conclusion").textContent = template.dataset.conclusion;
-    find("results").replaceChildren(template.content.cloneNode(true));
+    const [conclusion, results] = template.content.cloneNode(true).children;
+    find("conclusion").replaceChildren(conclusion);
+    find("results").replaceChildren(results);
     find("winner").replaceChildren(make("b", {}, who), ` ${rest}`);
     reset.disabled = +target.value === targets.start;
   });
   if (targets.rates.length < 2) return;
-  const title = make("b"), figure = make("figure", { id: "race" }, make("figcaption", {}, title)), chart = addChart(figure, "time_vs_bandwidth");
-  chart.after(make("figcaption", {}, "Lower is faster. Vertical gray lines mark where the fastest method changes; bars, if any, are 95% confidence intervals."));
+  const title = make("b"), speedup = tick("as speedup", draw);
+  const figure = make("figure", { id: "race" }, make("figcaption", {}, title, speedup)), chart = addChart(figure, "time_vs_bandwidth");
+  chart.after(make("figcaption", {}, "Shading shows what is fastest. Bars, if any, are 95% confidence intervals, and a pale line is a whole run that ends just short of the target."));
   find("figures").prepend(...document.querySelectorAll(".overview > figure"));
   find("headline").before(figure);
-  follow(() => {
-    title.textContent = `Time to ${targets.stops[target.value].goal} by bandwidth`;
-    plotTimes(chart, targets, targets.stops[target.value], +bandwidth.value, origin);
-  });
+  follow(draw);
+  addEventListener("resize", draw);  // which labels fit depends on the width
+
+  function draw() {
+    const stop = targets.stops[target.value], baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
+    speedup.hidden = !baseline || stop.lines.length < 2;
+    const reference = !speedup.hidden && speedup.firstChild.checked ? baseline : null;
+    title.textContent = `${reference ? "Speedup" : "Time"} to ${stop.goal}`;
+    plotTimes(chart, targets, stop, +bandwidth.value, reference, origin);
+  }
 }
 
 function showCurves(box, curves, target, bandwidth) {

@@ -1,0 +1,158 @@
+"""What is fastest in each range of bandwidth. The conclusion, the charts and the JSON output all show these ranges."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+import numpy as np
+
+from simdist.results.compare.best_method import rank_on_grid
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.interpolation import TimeCurve, bound_seconds_below, interpolate_seconds
+from simdist.results.compare.labels import join_labels, rate_label
+from simdist.results.compare.ranking import find_fastest_regions
+from simdist.results.summary_tables.base import TIE_TOLERANCE
+
+#: A crossover is printed with two digits if its bounds are within this factor of each other.
+_PRECISION = 1.03
+#: points at which the bounds of a crossover are sought, on each side of it
+_SAMPLES = 300
+
+
+@dataclass(frozen=True)
+class Crossover:
+    """An interpolated bandwidth at which the fastest choice changes, and the bounds of the true one, in bit/s."""
+
+    rate: float
+    low: float
+    high: float
+
+    @property
+    def is_precise(self) -> bool:
+        return self.high <= _PRECISION * self.low
+
+    @property
+    def text(self) -> str:
+        """The bandwidth, marked as approximate unless two digits hold."""
+        return _round_rate(self.rate) if self.is_precise else f"about {_round_rate(self.rate, 1)}"
+
+
+@dataclass(frozen=True)
+class FastestRange:
+    """A range of bandwidth in bit/s, and what reaches the target first in it.
+
+    Attributes:
+        labels: the fastest method, and those that tie with it throughout.
+        is_one_site: whether that is the one-site reference.
+        start, end: the crossovers at ``low`` and ``high``; None at the ends of the simulated bandwidths.
+        rivals: the methods that are significantly slower at no simulated bandwidth of the range.
+        undecided: the simulated bandwidths at which the lead is not significant. Both are empty with one seed.
+    """
+
+    low: float
+    high: float
+    labels: tuple[str, ...]
+    is_one_site: bool
+    start: Crossover | None = None
+    end: Crossover | None = None
+    rivals: tuple[str, ...] = ()
+    undecided: tuple[float, ...] = ()
+
+    @property
+    def span(self) -> str:
+        """The range as text, such as ``10 Mbit/s to 300 Mbit/s``."""
+        low = self.start.text if self.start else rate_label(self.low)
+        high = self.end.text if self.end else rate_label(self.high)
+        return f"{low} to {high}"
+
+    @property
+    def names(self) -> list[str]:
+        """Labels for a chart, which shows the first that fits."""
+        if self.is_one_site:
+            return [self.labels[0], "one site"]
+        return [join_labels([*self.labels, *self.rivals], "or", 3)]
+
+
+def collect_time_curves(comparison: Comparison) -> dict[str, TimeCurve]:
+    """Return the time to the target of every choice: one site first, so that it wins a tie, and then the methods."""
+    alone = comparison.one_site
+    reference = {alone.label: dict.fromkeys(comparison.timings.common, alone.seconds)} if alone else {}
+    return {**reference, **comparison.time_curves}
+
+
+def find_fastest_ranges(comparison: Comparison, *, with_one_site: bool = True) -> list[FastestRange]:
+    """Return the ranges in ascending order; none unless two choices reach the target at several bandwidths."""
+    if len(comparison.timings.common) < 2 or not (comparison.target.exists and comparison.has_simulated_time):
+        return []
+    curves = collect_time_curves(comparison) if with_one_site else comparison.time_curves
+    if len(curves) < 2:
+        return []
+    rates = sorted({rate for curve in curves.values() for rate in curve})
+    seconds = {label: dict(zip(rates, interpolate_seconds(one, rates), strict=True)) for label, one in curves.items()}
+    regions = find_fastest_regions(seconds)
+    wide = [one for one in regions if _round_rate(one.low) != _round_rate(one.high)] or regions[:1]
+    edges = [rates[0], *(one.low for one in wide[1:]), rates[-1]]
+    ranges: list[FastestRange] = []
+    for region, (low, high) in zip(wide, pairwise(edges), strict=True):
+        is_one_site = region.label not in comparison.time_curves
+        inside = [low, high, *(rate for rate in rates if low < rate < high)]
+        ties = [] if is_one_site else _list_ties(comparison.time_curves, region.label, inside)
+        current = FastestRange(low, high, (region.label, *ties), is_one_site)
+        if not ranges:
+            ranges.append(current)
+        elif {*ranges[-1].labels} == {*current.labels}:
+            ranges[-1] = replace(ranges[-1], high=high)
+        else:
+            crossover = _bound_crossover(curves[ranges[-1].labels[0]], curves[region.label], low)
+            ranges[-1] = replace(ranges[-1], end=crossover)
+            ranges.append(replace(current, start=crossover))
+    return [_add_significance(comparison, one) for one in ranges]
+
+
+def describe_imprecision(ranges: Sequence[FastestRange]) -> list[str]:
+    """Return a sentence with the bounds of the approximate crossovers, if there are any."""
+    rough = [one.start for one in ranges if one.start and not one.start.is_precise]
+    bounds = "; ".join(f"{one.text} is between {_round_rate(one.low)} and {_round_rate(one.high)}" for one in rough)
+    return [f"Retime at more bandwidths for exact limits: {bounds}."] if rough else []
+
+
+def _round_rate(rate: float, digits: int = 2) -> str:
+    return rate_label(float(f"{rate:.{digits}g}"))
+
+
+def _list_ties(curves: Mapping[str, TimeCurve], leader: str, rates: Sequence[float]) -> list[str]:
+    limit = (1 + TIE_TOLERANCE) * interpolate_seconds(curves[leader], rates)
+    return [one for one in curves if one != leader and (interpolate_seconds(curves[one], rates) < limit).all()]
+
+
+def _bound_crossover(below: TimeCurve, above: TimeCurve, rate: float) -> Crossover:
+    """Move away from ``rate`` in each direction until the curve that is faster there is certainly so."""
+    known = below.keys() & above.keys()
+    previous = max(one for one in known if one <= rate)
+    following = min(one for one in known if one >= rate)
+    bounds = []
+    for faster, slower, end in ((below, above, previous), (above, below, following)):
+        rates = rate * (end / rate) ** (np.linspace(0, 1, _SAMPLES) ** 2)
+        certain = rates[interpolate_seconds(faster, rates) <= bound_seconds_below(slower, rates)]
+        bounds.append(float(certain[0]) if len(certain) else end)
+    return Crossover(rate, *bounds)
+
+
+def _add_significance(comparison: Comparison, fastest: FastestRange) -> FastestRange:
+    if comparison.seeds < 2 or fastest.is_one_site:
+        return fastest
+    rates = comparison.timings.common
+    inside = [at for at, rate in enumerate(rates) if fastest.low <= rate <= fastest.high]
+    verdicts = {rates[at]: comparison.time_ranking.at(at) for at in inside}
+    if not verdicts:
+        middle = (fastest.low * fastest.high) ** 0.5
+        losses = np.array([comparison.target.loss])
+        ranking = rank_on_grid(
+            comparison.shown, comparison.timings, losses, np.array([middle]), comparison.target.curve
+        )
+        verdicts = {middle: ranking.at(0, 0)}
+    tied = {rate: {one.leader, *one.tied} - {*fastest.labels} for rate, one in verdicts.items() if one}
+    rivals = [one.label for one in comparison.shown if all(one.label in labels for labels in tied.values())]
+    return replace(fastest, rivals=tuple(rivals), undecided=tuple(rate for rate, labels in tied.items() if labels))
