@@ -9,6 +9,7 @@ import pytest
 from simdist.codecs import codecs
 from simdist.commands.list_command import CATALOG_FILE, render_catalog
 from simdist.commands.reference import COMPONENT_CHAPTERS, NO_EFFECT_CONDITIONS, render_pages, render_reference
+from simdist.commands.reference_api import format_docstring
 from simdist.commands.reference_combinations import describe_combinations
 from simdist.commands.reference_entries import render_docstring, render_entries
 from simdist.commands.shell_completion import scenario_keys
@@ -102,10 +103,13 @@ def test_entry_lists_only_its_own_conflicts(kind, key, rejected, accepted, partn
     assert partner not in describe_combinations(registry.get(accepted), key)
 
 
-def test_api_page_renders_sphinx_roles():
-    griffe = pytest.importorskip("griffe")
-    source = 'class A:\n    """:meth:`run` and :class:`~other.B`"""\n    def run(self): ...'
-    extensions = griffe.load_extensions(str(DOCS / "sphinx_roles.py"))
-    with griffe.temporary_visited_package("pkg", {"__init__.py": source}, extensions=extensions) as package:
-        links = re.findall(r'identifier="(\S+)" optional>`(\w+)`', package["A"].docstring.value)
-    assert links == [("pkg.A.run", "run"), ("other.B", "B")]
+def test_docstrings_become_plain_markdown():
+    text = "See :meth:`~simdist.internal.A.run`.\n\nArgs:\n    a, b: both\n        ``None``.\n    c: other."
+    assert format_docstring(text) == "See `A.run`.\n\nArgs:\n\n- `a, b`: both `None`.\n- `c`: other."
+
+
+def test_api_page_describes_every_name_and_the_members_of_classes():
+    entries = dict(re.findall(r"(?s)\n### `(\S+)`\n(.*?)(?=\n##|\Z)", (DOCS / "api.md").read_text("utf-8")))
+    assert [name for name, text in entries.items() if not text.strip()] == []
+    assert "`scatter: bool`: True" in entries["simdist.aggregation.ReductionContext"]
+    assert "async update(" in entries["simdist.optimizers.Rule"]

@@ -22,7 +22,7 @@ from tests.compat.api_snapshot import describe, find_imports
 from tests.compat.make_folders import RELEASES
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTED = set(re.findall(r"^::: ([\w.]+)\.(\w+)$", (ROOT / "docs/api.md").read_text("utf-8"), re.MULTILINE))
+DOCUMENTED = set(re.findall(r"^### `([\w.]+)\.(\w+)`$", (ROOT / "docs/api.md").read_text("utf-8"), re.MULTILINE))
 
 #: Signatures of b096ffa that are translated at call time; test_translated_calls covers them.
 TRANSLATED = re.compile(r".*:((Stack|Assignment|Job|Unit|UnitLayout)\.__init__|Task\.batch|\w+\.problem)")
