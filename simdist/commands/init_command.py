@@ -60,7 +60,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 """
-#: Topology class and constructor call: islands of four workers for HSDP, otherwise a single switch.
+#: Topology class and constructor call: sites of four workers for HSDP, otherwise a single switch.
 NETWORKS = {
     "hsdp": (
         "TwoLevel",
@@ -190,9 +190,12 @@ def _write_new_file(path: Path, text: str) -> None:
 def _copy_examples() -> None:
     with _creating(FOLDER):
         FOLDER.mkdir()
-        for file in sorted(find_examples().iterdir()):
-            if file.suffix in (".py", ".ipynb"):
-                shutil.copyfile(file, FOLDER / file.name)
+        examples = find_examples()
+        for file in sorted(examples.rglob("*")):
+            if file.suffix in (".py", ".ipynb", ".md"):
+                copy = FOLDER / file.relative_to(examples)
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(file, copy)
     print(f"Wrote {FOLDER}/. Start with: python {FOLDER}/quickstart.py")
 
 

@@ -145,8 +145,9 @@ def test_init_writes_a_scenario_that_runs(call: Call, tmp_path: Path, kind: str)
 
 def test_init_brings_the_examples_of_the_guides(call: Call, tmp_path: Path) -> None:
     assert call("init", "examples")[0] == 0
-    for file in (Path(__file__).parents[2] / "scenarios").glob("*.*"):
-        assert (tmp_path / "scenarios" / file.name).read_bytes() == file.read_bytes()
+    root = Path(__file__).parents[2]
+    for file in (*root.glob("scenarios/*.*"), *root.glob("scenarios/scripts/*.py")):
+        assert (tmp_path / file.relative_to(root)).read_bytes() == file.read_bytes()
     status, _, message = call("init", "examples")
     assert status == 2
     assert "scenarios already exists" in message
