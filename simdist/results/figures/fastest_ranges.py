@@ -37,7 +37,8 @@ def shade_ranges(axes: Axes, ranges: Sequence[FastestRange], styles: Mapping[str
             continue
         text = f"one site up to {fastest.end.text}" if fastest.is_one_site else fastest.end.text
         half = estimate_text_share(text) / 2
-        middle = min(max(_locate(axes, fastest.high), half), 1 - half)
+        right = _locate(axes, fastest.high) + estimate_text_share(fastest.end.text) / 2  # centers the rate on its line
+        middle = min(max(right - half, half), 1 - half)
         row = next((row for row, end in row_ends.items() if end < middle - half), len(row_ends))
         row_ends[row] = middle + half
         axes.axvline(fastest.high, 0, _STRIP_TOP + 0.01, zorder=1, clip_on=False, gid="crossover", **REFERENCE_LINE)

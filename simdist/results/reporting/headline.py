@@ -16,6 +16,7 @@ from simdist.results.compare.fastest_ranges import (
 from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
 from simdist.results.compare.missed_targets import compare_at_shared_loss, find_near_misses, find_shared_loss
 from simdist.results.compare.ranking import Verdict
+from simdist.results.compare.target_stops import round_target_up
 from simdist.results.compare.traffic import BYTES_NOTE
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.summary_tables.base import (
@@ -77,19 +78,22 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
 
 
 def state_conclusion(comparison: Comparison) -> str:
-    """Return the conclusion as lines of text, and another at the shared loss if too few methods reach the target."""
-    lines: list[str] = []
-    for one in filter(None, (comparison, compare_at_shared_loss(comparison))):
-        statements, ranges, notes = build_conclusion(one)
-        width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
-        rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]
-        lines += [
-            *(text for text in statements if text not in lines),
-            *rows,
-            *(text for text in notes if text not in lines),
-            "",
-        ]
-    return "\n".join(lines).rstrip()
+    """Return the conclusion as lines of text; it is at the shared loss if too few methods reach the default target."""
+    shared = compare_at_shared_loss(comparison)
+    statements, ranges, notes = build_conclusion(shared or comparison)
+    width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
+    rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]
+    if shared:
+        notes.append(explain_shared_target(comparison))
+    return "\n".join([*statements, *rows, *notes])
+
+
+def explain_shared_target(comparison: Comparison) -> str:
+    """Return why the conclusion is not at the comparison's own target, and how to get that one."""
+    who = f"Only {join_labels(comparison.reaching, limit=3)}" if comparison.reaching else "No method"
+    verb = "reach" if len(comparison.reaching) > 1 else "reaches"
+    option = f"--target {round_target_up(comparison.target.loss):.4g}"
+    return f"This is the lowest loss that the methods share. {who} {verb} the baseline's final loss ({option})."
 
 
 def _name_fastest(comparison: Comparison, fastest: FastestRange) -> tuple[str, str]:
@@ -128,7 +132,7 @@ def _describe_misses(comparison: Comparison) -> list[str]:
         verb = "does" if len(missing) == 1 else "do"
         every_seed = " with every seed" if comparison.seeds > 1 else ""
         parts.append(f"{join_labels(missing, limit=3)} {verb} not reach {'it' if near else 'the target'}{every_seed}")
-    if (loss := find_shared_loss(comparison)) is not None:
+    if parts and (loss := find_shared_loss(comparison)) is not None:
         parts.append(f"compare all methods with --target {loss:.4g}")
     return [f"{'; '.join(parts)}."] if parts else []
 

@@ -35,7 +35,12 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.run_reader import Run, get_bandwidth
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data, build_target_data
-from simdist.results.reporting.headline import build_conclusion, build_headline_table, state_conclusion
+from simdist.results.reporting.headline import (
+    build_conclusion,
+    build_headline_table,
+    explain_shared_target,
+    state_conclusion,
+)
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
 from simdist.results.summary_tables.budgets import build_budget_table, build_loss_in_time_table
@@ -250,6 +255,7 @@ def _render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
         first=first,
+        shared_note=explain_shared_target(comparison) if first is shared else "",
         build_conclusion=build_conclusion,
         get_range_color=partial(get_range_color, styles=assign_styles(comparison)),
         definitions=define_labels(comparison),

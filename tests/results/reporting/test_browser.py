@@ -102,7 +102,7 @@ def check_targets(page, comparison):
         assert page.locator("#headline td").all_inner_texts() == [text for row in table.texts for text in row]
         assert ("not reached" in page.text_content("#race")) == (loss < 1.3)
         assert f"target {loss:g}" in page.text_content("#curves")
-        drawn = page.locator("#race .drawn").evaluate("chart => [chart.data[0].y, chart.data.at(-2).y]")
+        drawn = page.locator("#race .drawn").evaluate("chart => [chart.data[0].y, chart.data.at(-3).y]")
         assert drawn == [pytest.approx([cell.value for cell in table.rows[row][-3:]], rel=1e-4) for row in (0, -1)]
         for at, winner in enumerate(winners):
             page.get_by_role("slider", name="Bandwidth").fill(str(at))
@@ -110,7 +110,7 @@ def check_targets(page, comparison):
     page.click("#sliders button")
     assert page.inner_text("#conclusion") == start
     page.get_by_label("as speedup").check()
-    dion = page.locator("#race .drawn").evaluate("chart => chart.data[2]")
+    dion = page.locator("#race .drawn").evaluate("chart => chart.data[3]")
     gain = comparison.mean_log_times["AdamW"] - comparison.mean_log_times[DION]
     assert dion["y"] == pytest.approx(np.exp(gain), rel=1e-3)
     assert dion["marker"]["symbol"] == "square"

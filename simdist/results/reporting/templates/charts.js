@@ -70,13 +70,14 @@ function plotTimes(box, { rates, styles }, stop, network, baseline, origin) {
   const [size, unit] = chooseUnit(SECONDS, 10 * Math.min(...stop.lines.map(line => line.points.at(-1)[1])));
   const span = Math.log10(rates.at(-1) / rates[0]), dense = Array.from({ length: 81 }, (_, at) => rates[0] * 10 ** (span * at / 80));
   const evaluate = (points, x) => x.map(rate => baseline ? interpolate(baseline.points, rate) / interpolate(points, rate) : interpolate(points, rate) / size);
-  // returns the simulated points and the line through them; by its uid, a method stays hidden when the target changes
+  // returns the simulated points, the line through them and a legend entry; by its uid, a method stays hidden when the target changes
   const draw = (name, uid, points, { line, marker, opacity, error_y }) => {
     const y = evaluate(points, rates), shared = { name: literal(name), legendgroup: uid, opacity };
     const text = y.map(value => baseline ? `${short(value)}×` : format(SECONDS, value * size));
     return [
       { ...shared, uid, x: rates, y, text, mode: "markers", marker, error_y, hoverinfo: "text+name", showlegend: false },
-      { ...shared, uid: `${uid}line`, x: dense, y: evaluate(points, dense), mode: "lines+markers", line, marker: { ...marker, maxdisplayed: 1 }, hoverinfo: "skip" },
+      { ...shared, uid: `${uid}line`, x: dense, y: evaluate(points, dense), mode: "lines", line, hoverinfo: "skip", showlegend: false },
+      { ...shared, uid: `${uid}key`, x: [rates[0]], y: [null], mode: "lines+markers", line, marker },
     ];
   };
   const uid = name => `method${Object.keys(styles).indexOf(name)}`;
@@ -88,17 +89,18 @@ function plotTimes(box, { rates, styles }, stop, network, baseline, origin) {
     };
     return draw(miss ? `${name}: ${miss}` : name, uid(name), points, { line: stroke(style), marker: mark(style), opacity: miss ? 0.45 : 1, error_y });
   });
-  const values = traces.flatMap(trace => trace.y);
+  const values = traces.flatMap(trace => trace.y).filter(Boolean);
   traces.push(...stop.missed.map(name => ({ name: literal(`${name}: not reached`), uid: uid(name), x: [rates[0]], y: [null], mode: "none" })));
   if (stop.alone) {
     traces.push(...draw(stop.alone.name, "alone", [[rates[0], stop.alone.seconds]], { line: { color: "#999", width: 4 }, marker: { color: "#999", size: 1 }, opacity: 0.7 }));
-    values.push(traces.at(-1).y.at(-1));  // its speedup on slow links would flatten the other lines
+    values.push(traces.at(-2).y.at(-1));  // its speedup on slow links would flatten the other lines
   }
-  const isLog = !baseline || Math.max(...values) > 10 * Math.min(...values), scale = isLog ? { ...LOG, nticks: 6 } : { type: "linear" };
+  const ratio = Math.max(...values) / Math.min(...values), isLog = !baseline || ratio > 10;
+  const scale = isLog ? { ...LOG, nticks: 6, ...ratio > 6 && ratio < 300 && { dtick: "D2" } } : { type: "linear" };
   const title = baseline ? literal(`Speedup over ${baseline.name}${isLog ? " (log scale)" : ""}`) : `Simulated time (${unit}, log scale)`;
   const limits = baseline && { ticksuffix: "×", ...limit(0.93 * Math.min(...values), 1.07 * Math.max(...values), isLog) };
   const shading = shadeRanges(stop.ranges, rate => 0.94 * (box.clientWidth - 100) * Math.log10(rate / rates[0]) / span);
-  shading.annotations.push(note("▲", { x: Math.log10(rates[network]), yref: "paper", y: 0, yanchor: "bottom", yshift: -5, font: { color: "#0072B2" }, hovertext: "selected bandwidth" }));
+  shading.shapes.push({ type: "line", layer: "below", x0: rates[network], x1: rates[network], yref: "paper", y0: 0, y1: 1, line: { color: "rgba(0, 114, 178, 0.2)", width: 5 } });
   const margin = 10 ** (0.03 * span);
   return plot(box, traces, {
     ...shading, height: box.clientWidth < 450 ? 330 : 350, hovermode: "x unified", uirevision: baseline ? "speedup" : "time",
