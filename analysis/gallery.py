@@ -1,4 +1,4 @@
-"""The figures of docs/example_results.md, from the current scenarios: python -m analysis.gallery (15 CPU minutes)."""
+"""Draw the figures of the README and the example results: python -m analysis.gallery (20 CPU minutes)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from pathlib import Path
 
 import simdist
 from analysis.attacker_share import report_accuracy
+from scenarios.bandwidth_vs_convergence import NETWORKS
 from scenarios.federated_uplink import UPLOADS
 
 ROOT = Path(__file__).parents[1]
 #: a scenario with a ``sweep()``, and the figure that answers its question
 SHOWN = {
-    "custom_codec": "time_vs_bandwidth",
+    "bandwidth_vs_convergence": "time_vs_bandwidth",
     "local_steps": "loss_vs_time",
     "wan_regions": "time_split",
     "robust": "loss_vs_steps",
@@ -23,9 +24,7 @@ SHOWN = {
     "fedimpro": "loss_vs_steps",
 }
 #: the rates at which a scenario is retimed for its figure
-BANDWIDTHS = {"custom_codec": ["1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s"], "federated_uplink": UPLOADS}
-#: the arguments of a figure; the tutorial shows a loss that both of its methods reach
-OPTIONS = {"custom_codec": {"target": 2.7}}
+BANDWIDTHS = {"bandwidth_vs_convergence": NETWORKS["network.bandwidth"], "federated_uplink": UPLOADS}
 
 
 def main() -> None:
@@ -37,7 +36,7 @@ def main() -> None:
         runs = simdist.sweep(ROOT / "scenarios" / f"{name}.py", out=out / name)
         if name in BANDWIDTHS:
             runs.retime(bandwidth=BANDWIDTHS[name])
-        axes = getattr(runs.plot, figure)(**OPTIONS.get(name, {}))
+        axes = getattr(runs.plot, figure)()
         axes.figure.savefig(ROOT / "docs" / "images" / f"{name}.png", dpi=110)
     report_accuracy(out / "attacker_share")
 

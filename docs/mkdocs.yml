@@ -13,22 +13,6 @@ theme:
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: light}}
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [..]
-          options:
-            docstring_style: google
-            extensions: [sphinx_roles.py]
-            docstring_options: {warnings: false}  # one line may describe several arguments
-            show_root_heading: true
-            show_root_full_path: false
-            show_source: false
-            members_order: source
-            separate_signature: true
-            show_signature_annotations: true
-            heading_level: 3
-            filters: ["!^_"]
 markdown_extensions:
   - admonition
   - attr_list
@@ -95,7 +79,13 @@ nav:
           - SECURITY.md
           - CHANGELOG.md
   - Results:
-      - docs/findings.md
+      - Findings:
+          - docs/findings.md
+          - docs/findings/optimizers.md
+          - docs/findings/orth_dion.md
+          - docs/findings/slow_links.md
+          - docs/findings/real_size.md
+          - docs/findings/bytes.md
       - docs/example_results.md
       - docs/fidelity.md
       - docs/benchmarks.md

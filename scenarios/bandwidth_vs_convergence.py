@@ -3,9 +3,9 @@
     python scenarios/bandwidth_vs_convergence.py    # train, retime and plot; the same as `simdist demo`
     python scenarios/bandwidth_vs_convergence.py --set steps=20 --engine inline --out runs/short-demo
 
-Two islands of four workers train a language model. Parameters are sharded within an island (fast links) and replicated
-across islands (one slow link). Each optimizer trains once, and each run is retimed at ten slow-link bandwidths.
-This is one seed; docs/findings.md reports six, and how the hyperparameters were tuned.
+Two sites of four workers train a language model. Parameters are sharded within a site (fast links) and replicated
+across sites (one slow link). Each optimizer trains once, and each run is retimed at ten slow-link bandwidths.
+This is one seed; docs/findings/optimizers.md reports six, and how the hyperparameters were tuned.
 """
 
 from typing import Any
@@ -27,7 +27,7 @@ from simdist.schedules import LearningRate
 from simdist.workloads import ByteGPT
 
 OUT = "runs/bandwidth_vs_convergence"
-#: Bandwidths of the slow link between the islands.
+#: Bandwidths of the slow link between the sites.
 NETWORKS = {
     "network.bandwidth": [
         *(f"{rate}Mbit/s" for rate in (10, 20, 50, 100, 200, 500)),
@@ -42,7 +42,7 @@ BEST: dict[str, Rule] = {
     "AdamW": GroupedAdamW(lr=0.008, weight_decay=0.0279, betas=(0.75, 0.95), auxiliary=AUXILIARY),
     "Muon": Muon(lr=0.08, weight_decay=0.0799, mu=0.75, scale="spectral", auxiliary=AUXILIARY),
     "Dion": Dion(lr=0.12, weight_decay=0.00332, mu=0.5, **LOW_RANK),
-    # The paper's error feedback reaches a higher loss here (docs/findings.md).
+    # The paper's error feedback reaches a higher loss here (docs/findings/orth_dion.md).
     "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, error_feedback="code", beta=0.5, **LOW_RANK),
 }
 

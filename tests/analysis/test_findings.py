@@ -1,4 +1,4 @@
-"""``docs/findings.md`` agrees with the committed CSV files, and the main scenario uses the tuned settings."""
+"""``docs/findings/`` agrees with the committed CSV files, and the main scenario uses the tuned settings."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ from simdist.studies.validation import check_study
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "analysis" / "findings" / "tables.md").read_text(encoding="utf-8")
 #: without the sections on published losses, mismatch and bytes, which have other sources
-PAGE = re.sub(
-    r"(?s)## Published losses.*?(?=\n## )|## Geometric mismatch.*(?=## Limitations)",
-    "",
-    (ROOT / "docs" / "findings.md").read_text("utf-8"),
+PAGE = "".join(
+    (ROOT / "docs" / "findings" / f"{name}.md").read_text("utf-8").partition("## Geometric mismatch")[0]
+    for name in ("slow_links", "optimizers", "orth_dion")
 )
 
 

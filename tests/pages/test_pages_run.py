@@ -42,6 +42,15 @@ def run(call: Call, warm_python: WarmPython) -> Callable[[Block], str]:
     def run(block: Block) -> str:
         printed = ""
         for words in commands(block):
+            if words[:2] == ["simdist", "demo"]:  # it reads the package's scenario, which is not shortened
+                words.extend(
+                    [
+                        "--set=steps=2",
+                        "--set=workload.validation_batches=1",
+                        "--set=workload.depth=1",
+                        "--engine=stacked",
+                    ]
+                )
             if reason(words) is None:
                 status, answer, errors = {"simdist": call, "python": python}[words[0]](*words[1:])
                 assert status == 0, f"{block}: {' '.join(words)}: {errors}"
@@ -83,7 +92,7 @@ def test_documented_yaml_files_are_accepted_by_run(block: Block, call: Call, tmp
         assert parse_cluster(tmp_path / SHOWN["sites"][0])
         return
     settings = [f"--set={text}" for text in SHOWN[key_of(block)][1]]
-    status, _, errors = call("run", "scenarios/quickstart.py", *settings)
+    status, _, errors = call("run", "scenarios/quickstart.py", "--set=mesh.replicas=1", *settings)
     assert status == 0, errors
 
 

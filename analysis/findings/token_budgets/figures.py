@@ -33,10 +33,28 @@ def main(folder: Path = IMAGES) -> None:
             axes.plot(times.index, times[method], **looks[method].keywords())
             axes.fill_between(times.index, seeds.min(), seeds.max(), color=looks[method].color, alpha=0.1, linewidth=0)
         axes.axhline(alone.min(), **style.ONE_SITE_LINE)
-        axes.text(times.index[0], alone.min() * 0.88, alone.idxmin().replace(", ", ",\n"), va="top", color=style.GRAY)
+        axes.text(
+            times.index[0],
+            alone.min() * 0.88,
+            alone.idxmin().replace(", ", ",\n"),
+            va="top",
+            color=style.GRAY,
+            bbox=style.TEXT_BOX,
+            zorder=0.9,
+        )
         if missing := [method for method in looks if method not in times]:
             note = "\n".join(["Not reached on every seed:", *missing])
-            axes.text(0.97, 0.97, note, transform=axes.transAxes, ha="right", va="top", color=style.GRAY)
+            axes.text(
+                0.97,
+                0.97,
+                note,
+                transform=axes.transAxes,
+                ha="right",
+                va="top",
+                color=style.GRAY,
+                bbox=style.TEXT_BOX,
+                zorder=0.9,
+            )
         axes.set_yscale("log")
         axes.set_title(f"To {targets[steps]:.3f}, {BASELINE}'s loss in {steps:,} steps", fontsize=10)
         style.set_bandwidth_axis(axes, [*times.index])
