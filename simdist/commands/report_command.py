@@ -90,10 +90,10 @@ def report_command(
     folder = choose_report_folder(paths, out)
     tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
     if figures is not None:
-        names = [name.strip() for name in figures.split(",")]
-        if changes and "computing_vs_bandwidth" not in names:
+        wanted = [name.strip() for name in figures.split(",")]
+        if changes and "computing_vs_bandwidth" not in wanted:
             raise InputError(f"--set changes only the figure computing_vs_bandwidth; got --figure {figures}")
-        files = [*map(shown, write_figures(draw_selected(comparison, names, tabulate, inches), folder))]
+        files = [*map(shown, write_figures(draw_selected(comparison, wanted, tabulate, inches), folder))]
         print("\n".join(f"Figure: {file} (also .svg and .pdf)" for file in files))
         _print_caveats(comparison)
         return {**build_report_data(comparison), "figures": files}

@@ -97,7 +97,7 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
     axes.set_ylim(found.targets[0], found.targets[-1])
     axes.set_ylabel(f"Target {loss_label(comparison.runs, comparison.target.kind).lower()}")
     if _has_both_shades(ranking):
-        entries.append((Patch(facecolor="#f0f0f0", edgecolor=FAINT), "pale: lead not significant"))
+        entries.append((Patch(facecolor="white", hatch=HATCHES[0], edgecolor=FAINT), "pale: lead not significant"))
     add_legend_above(figure, entries, handlelength=2.2, handleheight=1.1)
     return figure
 
