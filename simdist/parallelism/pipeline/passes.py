@@ -18,6 +18,7 @@ from torch import Tensor
 from simdist.errors import RunError
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.job import Job
+from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.pass_order import compute_backward, compute_forward
 from simdist.parallelism.pipeline import tied_weights
@@ -97,7 +98,9 @@ class StagePasses:
     """
 
     def __init__(self, job: Job, layout: Layout, stage: StageTask) -> None:
-        self.job, self.layout, self.stage = job, layout, stage
+        self.job = job
+        self.layout = layout
+        self.stage = stage
         params = [param for unit in stage.units for param in unit.params]
         #: The parameters that get a gradient, in a fixed order.
         self._trained = dict.fromkeys(param.name for param in (*params, *stage.borrowed) if param.trained)
@@ -112,9 +115,14 @@ class StagePasses:
         Args:
             local: This worker's shards of the stage's parameters.
         """
-        job, stage, link, waiting = self.job, self.stage, options.link or self._link, options.waiting
+        job = self.job
+        stage = self.stage
+        link = options.link or self._link
+        waiting = options.waiting
         stage.split.release_initial()
-        count, own = job.accumulate, await self._gather(worker, local)
+        weights = await weigh_labels(job, worker, step, data_shard) if stage.is_last else LabelWeights()
+        count = job.accumulate
+        own = await self._gather(worker, local)
         like = next(iter(own.values()))
         horizon = count * (step if options.flushes else job.steps)
         total: Values = {}
@@ -147,7 +155,8 @@ class StagePasses:
                     await tied_weights.lend_weights(worker, stage, local)
                     borrowed = await tied_weights.borrow_weights(worker, stage)
                     options.borrowed = {name: job.precision.computing(x) for name, x in borrowed.items()}
-                micro, params = load(ahead), own | options.borrowed
+                micro = load(ahead)
+                params = own | options.borrowed
                 inputs = await link.receive(worker, "activations", micro) if stage.index else ()
                 regathered = local if self._regathers and ahead > (step - 1) * count else {}
                 await self._record_forward(worker, regathered, job.batch_costs.measure(micro))
@@ -173,9 +182,10 @@ class StagePasses:
             else:
                 result = self._compute(params, saved["buffers"], tuple(saved["inputs"]), micro, like)
             if stage.is_last and not like.is_meta:
-                loss = loss + (result.outputs[0] / count).to(loss.dtype)
-                unlabeled += bool(job.told) and is_unlabeled(result.outputs[0])
-                output_grads = (torch.ones_like(result.outputs[0]) / count,)
+                weighted = weights.scale(result.outputs[0], micro)
+                loss = loss + (weighted / count).to(loss.dtype)
+                unlabeled += bool(job.told) and is_unlabeled(weighted)
+                output_grads = (weights.scale(torch.ones_like(weighted), micro) / count,)
             input_grads = self._accumulate(total, *result.backward(output_grads))
             del result, saved
             if stage.previous is not None and stage.previous.differentiated:
