@@ -2,7 +2,7 @@
 
 python scenarios/quickstart.py                 # one coroutine per worker, in this process
 python scenarios/quickstart.py --engine ray    # Ray actors, bitwise identical
-simdist retime runs/quickstart --over network.bandwidth=10Mbit/s,1Gbit/s
+simdist retime runs/quickstart network.bandwidth=10Mbit/s,1Gbit/s
 """
 
 import simdist

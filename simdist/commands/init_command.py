@@ -75,7 +75,7 @@ python scenario.py --out runs/first      # train; --set optimizer.lr=0.003 overr
 python scenario.py check                 # print all settings with their defaults
 python scenario.py study                 # tune the methods, compare them over seeds, and report
 
-simdist retime runs/first --over network.bandwidth=10Mbit/s,1Gbit/s   # its timing at other bandwidths
+simdist retime runs/first network.bandwidth=10Mbit/s,1Gbit/s   # its timing at other bandwidths
 simdist report runs/first                # write an HTML report with figures
 simdist list keys                        # list all keys; `simdist list muon` lists one method's
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -59,7 +60,7 @@ def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) ->
         drawn = [line for line in one.plot.time_vs_bandwidth(target=1e6).lines if line.get_label() in METHODS]
         assert [len(line.get_xdata()) for line in drawn] == [3, 3]
     [legend] = study.plot.time_vs_bandwidth().figure.legends
-    assert f"{[*METHODS][1]}: not reached" in [text.get_text() for text in legend.texts]
+    assert re.fullmatch(rf"{[*METHODS][1]}: [\d.]+ short", legend.texts[-1].get_text())
 
 
 def test_several_panels_need_a_figure_of_their_own(study: simdist.Study, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from simdist.results.figures.time_vs_bandwidth import (
     plot_time_vs_bandwidth,
 )
 
-RETIME_HINT = "add bandwidths without retraining: simdist retime RUN --over network.bandwidth=10Mbit/s,1Gbit/s"
+RETIME_HINT = "add bandwidths without retraining: simdist retime RUN network.bandwidth=10Mbit/s,1Gbit/s"
 PER_LINK_RATES = "the links have individual rates instead of a single bandwidth"
 
 

@@ -348,7 +348,7 @@ def _commands(comparison: Comparison, folder: Path) -> list[str]:
             if retiming.bandwidth != get_bandwidth(run.conditions)
         )
         if rates:
-            lines.append(format_command("retime", rerun, "--over", f"network.bandwidth={','.join(rates)}"))
+            lines.append(format_command("retime", rerun, f"network.bandwidth={','.join(rates)}"))
     return [*lines, "simdist report again"]
 
 
