@@ -110,8 +110,8 @@ class Plots:
         """Plot each method's speedup over the first, in time to a target loss, at each retimed bandwidth.
 
         Args:
-            target: the loss to reach. Defaults to the final loss of the first method or, if at most half of the
-                methods reach that, to the lowest loss that they share.
+            target: the loss to reach. Defaults to the final loss of the first method or, if only one method or a
+                minority reaches that, to the lowest loss that they share.
         """
         return self._draw("speedup_vs_bandwidth", ax, build_comparison(self._folders, target))
 

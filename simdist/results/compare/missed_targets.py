@@ -60,9 +60,9 @@ def find_shared_loss(comparison: Comparison) -> float | None:
 
 
 def compare_at_shared_loss(comparison: Comparison) -> Comparison | None:
-    """Return the comparison at the shared loss, if at most half of the methods reach the default target."""
+    """Return the comparison at the shared loss, if only one method or a minority reaches the default target."""
     loss = find_shared_loss(comparison)
-    if loss is None or 2 * len(comparison.reaching) > len(_find_best_losses(comparison)):
+    if loss is None or len(comparison.reaching) >= max(2, len(_find_best_losses(comparison)) / 2):
         return None
     return replace(comparison, target=replace(comparison.target, loss=loss, rule=SHARED_TARGET_RULE))
 

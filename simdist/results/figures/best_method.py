@@ -86,7 +86,7 @@ def plot_best_by_target(comparison: Comparison, found: TargetMap) -> Figure:
         shade, edge = (_lighten(color, 0.5), GRAY) if won.any() else (_lighten(color, PALE), FAINT)
         entries.append((Patch(facecolor=shade, hatch=hatch, edgecolor=edge), name))
     axes.axhline(comparison.target.loss, gid="target", **REFERENCE_LINE)
-    label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "center", "fontsize": 9, "color": GRAY}
+    label_style: Any = {"xytext": (4, 0), "textcoords": "offset points", "va": "bottom", "fontsize": 9, "color": GRAY}
     axes.annotate(
         f"target\n{comparison.target.text}",
         (1, comparison.target.loss),

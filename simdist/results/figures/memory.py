@@ -10,7 +10,7 @@ from typing import NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from simdist.results.figures.style import BAR_STYLES, GRAY, TEXT_BOX, new_figure, with_style
+from simdist.results.figures.style import BAR_STYLES, GRAY, new_figure, with_style
 from simdist.units import format_size
 
 
@@ -69,16 +69,7 @@ def plot_memory_over_step(
         place = seconds[0] if side == "left" else seconds[-1]
         below = size < max(other for other, _, _ in lines.values())
         offset, va = ((0, -3), "top") if below else ((0, 3), "bottom")
-        axes.annotate(
-            text,
-            (place, size / 1e9),
-            xytext=offset,
-            textcoords="offset points",
-            ha=side,
-            va=va,
-            bbox=TEXT_BOX,
-            zorder=0.9,
-        )
+        axes.annotate(text, (place, size / 1e9), xytext=offset, textcoords="offset points", ha=side, va=va)
     top = max(peak_bytes, *(size for size, _, _ in lines.values())) / 1e9
     axes.set(xlim=(0, seconds[-1]), ylim=(0, 1.12 * top))
     axes.set_xlabel("Simulated time within the step (seconds)")

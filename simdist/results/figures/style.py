@@ -237,11 +237,17 @@ def add_legend_above(figure: Figure, entries: Sequence[tuple[Any, str]], **look:
     texts = [wrap_label(text, 64) for _, text in entries]
     widest = max(len(line) for text in texts for line in text.split("\n"))
     columns = max(1, min(len(entries), int(92 / (widest + 10))))
-    rows = math.ceil(len(entries) / columns)
-    lines = max(rows, sum(text.count("\n") + 1 for text in texts) / columns)
+    for most in range(columns, 0, -1):  # the estimate can be too high for wide letters
+        rows = math.ceil(len(entries) / most)
+        place: Any = {"loc": "outside upper center", "ncols": math.ceil(len(entries) / rows), **look}
+        legend = figure.legend([handle for handle, _ in entries], texts, **place)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Glyph .* missing from font")
+            if most == 1 or not isinstance(figure, Figure) or legend.get_window_extent().width <= figure.bbox.width:
+                break
+        legend.remove()
+    lines = max(rows, sum(text.count("\n") + 1 for text in texts) / most)
     figure.set_figheight(figure.get_figheight() + LINE_HEIGHT * (lines - 1))
-    place: Any = {"loc": "outside upper center", "ncols": math.ceil(len(entries) / rows), **look}
-    figure.legend([handle for handle, _ in entries], texts, **place)
 
 
 def wrap_label(text: str, width: int) -> str:

@@ -98,7 +98,7 @@ def test_a_near_miss_is_shown_but_exported_as_never(write_run, tmp_path, floor, 
     [
         ([{"floor": 1.2}, {"floor": 1.5}], None, 1.574),
         ([{"floor": 1.2}, {"floor": 9, "rate": 0}, {"cut": 30, "status": "diverged"}], None, 1.274),
-        ([{"floor": 0.9}, {"floor": 1.5}], None, None),
+        ([{"floor": 0.9}, {"floor": 1.2}, {"floor": 1.5}], None, None),
         ([{"floor": 1.2}], 1.1, None),
     ],
 )

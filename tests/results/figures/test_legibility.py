@@ -12,6 +12,7 @@ from simdist.results.compare.comparison import compare
 from simdist.results.figures import comparison as figures
 from simdist.results.figures.comparison import FIGURE_BUILDERS
 from simdist.results.figures.print_width import fit_to_width, parse_figure_width
+from simdist.results.figures.style import add_line_legend, line_styles, new_figure
 from tests.runs.resumed_runs import call  # noqa: F401
 
 RATES = (1e6, 1e11)
@@ -83,3 +84,11 @@ def test_best_method_explains_only_the_shades_that_it_shows(write_run, tmp_path,
     legend = " ".join(text.get_text() for text in drawn.figure.legends[0].get_texts())
     assert words in drawn.caption
     assert ("pale" in drawn.caption) == ("pale" in legend) == (words == "pale")
+
+
+@pytest.mark.parametrize("length", [10, 20, 35])
+def test_a_legend_of_wide_letters_fits_the_figure(length):
+    figure, _ = new_figure(3)
+    add_line_legend(figure, line_styles([f"{'D' * length}{index}" for index in range(4)]))
+    [legend] = figure.legends
+    assert legend.get_window_extent().width <= figure.bbox.width

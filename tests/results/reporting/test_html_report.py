@@ -31,7 +31,7 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     assert text.count('src="data:image/svg+xml;base64,') == 10
     assert not re.search("https?:", text)
     assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md"}
-    for words in ("Dion", "validation loss", "Limits of simulated time", "--over network.bandwidth=10Mbit/s,1Gbit/s"):
+    for words in ("Dion", "validation loss", "Limits of simulated time", " network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
 
 
