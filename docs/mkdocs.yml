@@ -86,6 +86,6 @@ nav:
           - docs/findings/slow_links.md
           - docs/findings/real_size.md
           - docs/findings/bytes.md
-      - docs/example_results.md
+      - scenarios/README.md
       - docs/fidelity.md
       - docs/benchmarks.md

@@ -9,6 +9,7 @@ from typing import Any
 
 from simdist.codecs import Codec, codecs
 from simdist.commands.list_command import CATALOG_FILE, render_catalog
+from simdist.commands.reference_api import render_api
 from simdist.commands.reference_combinations import describe_combinations, render_combinations
 from simdist.commands.reference_entries import format_settings, format_table, render_docstring, render_entries
 from simdist.named_config import ComponentKind
@@ -98,7 +99,7 @@ Set under `launch`. A [launched script](launch.md) also takes `name`, `label`, `
 
 
 def render_pages() -> dict[str, str]:
-    """Return the Markdown source of each page of methods, by file name."""
+    """Return the Markdown source of each page of methods and of the API, by file name."""
     pages = {
         "optimizers.md": [
             _OPTIMIZERS,
@@ -117,7 +118,9 @@ def render_pages() -> dict[str, str]:
         ],
         "codecs.md": [_CODECS, *_render_methods(codecs, Codec)],
     }
-    return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
+    return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()} | {
+        "api.md": render_api(_link_entries())
+    }
 
 
 def render_reference() -> str:
@@ -132,6 +135,12 @@ def render_reference() -> str:
             blocks.append(f"## {title}\n\nSet under `{where}` and selected by the key `{kind.key}`.")
             blocks += render_entries(classes, kind.base, summaries, level=3)
     return "\n\n".join([*blocks, _LAUNCH, format_settings(describe_settings(ScriptSettings))]) + "\n"
+
+
+def _link_entries() -> dict[type, str]:
+    """Return the link to the entry of each built-in method, whose docstring the API page need not repeat."""
+    pages = [(OPTIMIZER, "optimizers"), (SCHEDULE, "schedules"), (COMPRESSION, "aggregation"), (ATTACK, "aggregation")]
+    return {cls: f"{page}.md#{name}" for kind, page in pages for name, cls in kind.load_registry().items()}
 
 
 def _render_methods(registry: Registry[Any], base: type, key: str | None = None, level: int = 2) -> Iterator[str]:

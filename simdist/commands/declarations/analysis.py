@@ -198,6 +198,9 @@ def report(
     figure_width: Annotated[
         str | None, typer.Option("--figure-width", metavar="W", help="Size figures for a paper: column, 5.5in, 84mm.")
     ] = None,
+    figure: Annotated[
+        str | None, typer.Option("--figure", metavar="NAME,...", help="Write only these figures.")
+    ] = None,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
@@ -233,6 +236,7 @@ def report(
             table,
             verbose=verbose,
             figure_width=figure_width,
+            figures=figure,
         )
 
 
