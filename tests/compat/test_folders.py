@@ -310,4 +310,4 @@ def test_resumed_runs_of_an_earlier_release_still_decide_the_speeds_of_their_fol
     shutil.copytree(FIXTURES / "02774dd4/interrupted/demo-ddp", tmp_path / "run")
     resumed = simdist.resume(tmp_path / "run", progress=False).scenario
     base = override(resumed, {"compute.software": "fused"})
-    assert keep_stored_speeds(base, tmp_path, print).compute.software is None
+    assert keep_stored_speeds(base, tmp_path / "run", print).compute.software is None
