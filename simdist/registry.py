@@ -43,6 +43,8 @@ _arrived: dict[str, Any] = {}
 _looked_up: set[str] = set()
 #: Folders of the scripts that called ``simdist.main``.
 _script_folders: set[Path] = set()
+#: The registries whose names users mistake for another kind, with their ``usage``.
+_usages: dict[Registry[Any], str] = {}
 
 
 def register_script(path: Path) -> None:
@@ -181,9 +183,15 @@ def to_absolute_import_path(name: str) -> str:
 
 
 class Registry(Generic[T]):
-    """A mapping from names to classes or values of one kind, in registration order, then the contributed ones."""
+    """A mapping from names to classes or values of one kind, in registration order, then the contributed ones.
 
-    def __init__(self, kind: str) -> None:
+    Args:
+        usage: what an entry is and where it belongs, for the error when its name is given as another kind.
+    """
+
+    def __init__(self, kind: str, usage: str = "") -> None:
+        if usage:
+            _usages[self] = usage
         self.kind = kind
         self._entries: dict[str, T] = {}
         self._contributed = METHODS.get(kind, {})
@@ -202,6 +210,9 @@ class Registry(Generic[T]):
 
     def names(self) -> list[str]:
         return list({**self._entries, **self._contributed})
+
+    def _has_name(self, name: str) -> bool:
+        return name in self.names() or bool(find_entry_point(self.kind, name))
 
     def items(self) -> Iterator[tuple[str, T]]:
         return ((name, self.get(name)) for name in self.names())
@@ -224,7 +235,8 @@ class Registry(Generic[T]):
             return self._import(path)
         names = [*self.names(), *(other for kind, other, _ in list_entry_points() if kind == self.kind)]
         known = f"one of {', '.join(names)}" if names else "module:Name or path/to/file.py:Name"
-        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{suggest(name, names)}")
+        usages = (f" {name!r} is {usage}." for other, usage in _usages.items() if name in other.names())
+        raise InputError(f"got unknown {self.kind} {name!r}; expected {known}.{next(usages, suggest(name, names))}")
 
     def _import(self, path: str) -> T:
         source, _, attribute = path.rpartition(":")

@@ -11,12 +11,14 @@ from simdist.aggregation.ef21 import EF21
 from simdist.aggregation.error_feedback import ErrorFeedback
 from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.aggregation.geometric_median import GeometricMedian
+from simdist.aggregation.grouped import Grouped
 from simdist.aggregation.krum import Krum
 from simdist.aggregation.majority_vote import MajorityVote
 from simdist.aggregation.nearest_neighbor_mixing import NearestNeighborMixing
 from simdist.aggregation.powersgd import PowerSGD
 from simdist.aggregation.sparseloco import SparseLoCo
 from simdist.aggregation.stacked_vectors import aggregate_vectors
+from simdist.aggregation.touched_rows import TouchedRows
 
 __all__ = [
     "EF21",
@@ -27,6 +29,7 @@ __all__ = [
     "ErrorFeedback",
     "FullGradientAggregator",
     "GeometricMedian",
+    "Grouped",
     "Krum",
     "MajorityVote",
     "MeanAroundMedian",
@@ -38,6 +41,7 @@ __all__ = [
     "SignFlip",
     "SparseLoCo",
     "Tensors",
+    "TouchedRows",
     "TrimmedMean",
     "aggregate_vectors",
     "compressions",

@@ -16,6 +16,7 @@ from pydantic import BeforeValidator, SerializeAsAny
 from torch import Tensor
 
 from simdist.aggregation.context import ReductionContext
+from simdist.codecs.config import select_codecs
 from simdist.errors import InputError
 from simdist.named_config import ComponentKind
 from simdist.program.state_layout import StateLayout
@@ -56,6 +57,26 @@ class Aggregation(Settings, ABC):
     def _spans_shards(self) -> bool:
         """Whether a replica's workers compress each matrix together, so that :meth:`takes` gets its whole shape."""
         return False
+
+    def _select(self, name: str, role: str) -> Aggregation | None:
+        """Return the method that reduces a parameter's gradient, or None for a plain average."""
+        codecs = select_codecs(self, name, role)
+        return self.model_copy(update=codecs) if codecs else self
+
+    def _list_parts(self) -> list[Aggregation]:
+        """Return the methods among which :meth:`_select` chooses."""
+        return [self]
+
+    def _describe(self) -> str:
+        return self.name
+
+    def _review_parameters(self, roles: Mapping[str, str], compressed: set[str]) -> list[str]:
+        """Return notes on settings without effect, given each parameter's role and the names of those compressed.
+
+        Raises:
+            InputError: if a setting names an unknown parameter.
+        """
+        return []
 
     def _review_slicing(self, parts: int) -> list[str]:
         """Return notes on reducing over replicas that each divide their matrices among so many workers."""
@@ -126,10 +147,24 @@ class Aggregation(Settings, ABC):
         return dict.fromkeys(self.residuals, "mean_whole" if scatter else "mean_rows")
 
 
-compressions: Registry[type[Aggregation]] = Registry("gradient compression")
+compressions: Registry[type[Aggregation]] = Registry(
+    "gradient compression",
+    usage="a compressor: set it under compression.replicas or compression.shards. Compressors skip low-rank factors, "
+    "for which optimizer.factor_codec=int4 selects a codec with error feedback",
+)
 COMPRESSION = ComponentKind(compressions, Aggregation, "simdist.aggregation")
+
+
+def instantiate_compression(value: Any) -> Aggregation | None:
+    """Return the method for a setting's value. A section with ``groups`` needs no name."""
+    if isinstance(value, Mapping) and "groups" in value:
+        value = {"name": "grouped", **value}
+    method: Aggregation | None = None if value is None else COMPRESSION.instantiate(value)
+    return method
+
+
 #: An optional setting that selects an :class:`Aggregation` by name, by a section or as an instance.
 CompressionSetting: TypeAlias = Annotated[
     Coerced[SerializeAsAny[Aggregation] | None],
-    BeforeValidator(lambda value: None if value is None else COMPRESSION.instantiate(value)),
+    BeforeValidator(instantiate_compression),
 ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import prod
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +12,10 @@ from torch import Tensor
 from simdist.compute_types import MatmulDtype, OpClass
 from simdist.program import Axis, Worker
 from simdist.program.placement import UNSPLIT, Placement
+
+
+class EmptyState(NamedTuple):
+    """The state of a method that keeps none."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +36,8 @@ class ReductionContext:
         real: mask of the non-padding elements, in the layout of :meth:`flat`; None if there is no padding.
         _full_shape, _dim: the parameter's shape before sharding, and the dimension that comes first in ``shape``.
         _placement: how tensor and expert parallelism divide the parameter before that.
+        role: the parameter's role: ``matrix``, ``embedding``, ``head`` or ``vector``.
+        _row_share: the share of rows with a gradient that a plan assumes.
     """
 
     axis: Axis
@@ -44,6 +51,8 @@ class ReductionContext:
     _full_shape: tuple[int, ...] = ()
     _dim: int = 0
     _placement: Placement = UNSPLIT
+    role: str = "matrix"
+    _row_share: float = 1.0
 
     @property
     def key(self) -> str:

@@ -116,6 +116,13 @@ class Codec(Settings, ABC):
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         """Decode a payload into messages ``[..., length]`` of the given ``dtype``."""
 
+    def select_for(self, name: str, role: str) -> Codec:
+        """Return the codec for the gradient of the parameter with this name and role; by default this one.
+
+        It is called for codecs under ``compression``. A message under ``wire`` holds several parameters.
+        """
+        return self
+
     def encode_slices(self, x: Tensor, noise: Noise) -> Payload:
         """Encode messages that are split into slices ``[..., slices, length]``, one for each receiver.
 
@@ -332,7 +339,7 @@ class Cast(Codec):
         return payload[0].to(dtype)
 
 
-codecs: Registry[type[Codec]] = Registry("codec")
+codecs: Registry[type[Codec]] = Registry("codec", usage="a codec: set it under wire, or in compression.replicas.groups")
 
 
 def codec_named(text: str) -> Codec:

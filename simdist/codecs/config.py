@@ -11,6 +11,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator
 
 from simdist.caller_warnings import warn_caller
 from simdist.codecs.codec import Codec, codec_named, codecs
+from simdist.codecs.variable_length import VariableLengthCodec
+from simdist.errors import InputError
 from simdist.registry import MAIN, parse_call, to_absolute_import_path
 from simdist.settings import Coerced
 
@@ -42,7 +44,8 @@ def _absolute(name: str) -> str:
 CodecName = Annotated[Coerced[str], BeforeValidator(_as_text), AfterValidator(_absolute)]
 
 
-def _warn_if_residual_diverges(name: str) -> str:
+def warn_if_residual_diverges(name: str) -> str:
+    """Warn if the codec does not suit error feedback, and return its name."""
     codec = codec_named(name)
     if codec.memory == "harmful":
         warn_caller(
@@ -53,7 +56,7 @@ def _warn_if_residual_diverges(name: str) -> str:
 
 
 #: A codec setting for a method with error feedback. Warns if the codec makes the residual diverge.
-ErrorFeedbackCodec = Annotated[CodecName, AfterValidator(_warn_if_residual_diverges)]
+ErrorFeedbackCodec = Annotated[CodecName, AfterValidator(warn_if_residual_diverges)]
 
 
 def iter_codec_settings(settings: BaseModel, key: str) -> Iterator[tuple[str, str]]:
@@ -61,8 +64,28 @@ def iter_codec_settings(settings: BaseModel, key: str) -> Iterator[tuple[str, st
     for name, value in vars(settings).items():
         if isinstance(value, BaseModel):
             yield from iter_codec_settings(value, f"{key}.{name}")
+        elif isinstance(value, dict):
+            for group, part in value.items():
+                if isinstance(part, BaseModel):
+                    yield from iter_codec_settings(part, f"{key}.{name}.{group}")
         elif isinstance(value, str) and name in _list_codec_fields(type(settings)):
             yield f"{key}.{name}", value
+
+
+def select_codecs(settings: BaseModel, name: str, role: str) -> dict[str, str]:
+    """Return the :data:`CodecName` fields that :meth:`Codec.select_for` changes for a parameter."""
+    changed = {}
+    for key in _list_codec_fields(type(settings)):
+        if isinstance(text := getattr(settings, key), str):
+            codec = get_cached_codec(text)
+            selected = codec.select_for(name, role)
+            # The scenario chooses its engine by the codecs that it names.
+            hides_sizes = isinstance(selected, VariableLengthCodec) and not isinstance(codec, VariableLengthCodec)
+            if not isinstance(selected, Codec) or hides_sizes:
+                raise InputError(f"{codec.name}.select_for: got {selected!r}; expected a codec of fixed size")
+            if selected is not codec:
+                changed[key] = selected.as_text()
+    return changed
 
 
 @cache

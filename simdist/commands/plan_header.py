@@ -85,7 +85,7 @@ def _describe_method(method: Settings) -> str:
 def _describe_wire(scenario: Scenario) -> str:
     given = scenario.wire.model_dump(exclude_none=True)
     compressed = {f"compression.{axis}": getattr(scenario.compression, axis) for axis in ("replicas", "shards")}
-    given |= {key: method.name for key, method in compressed.items() if method is not None}
+    given |= {key: method._describe() for key, method in compressed.items() if method is not None}
     return ", ".join(f"{key} {value}" for key, value in given.items())
 
 

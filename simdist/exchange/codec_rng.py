@@ -43,7 +43,7 @@ def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = 
     if codec.random in ("no", "shared"):
         return common_noise(codec, channel, what)
     streams, worker_index = _streams(channel, what), channel.worker.index
-    mesh = MeshShape(channel.worker.mesh.replicas.size, channel.worker.mesh.shards.size)
+    mesh = MeshShape(channel.worker.mesh.replicas.size, (channel.worker.dealer or channel.worker.mesh.shards).size)
 
     def drawn(worker: int, shape: Sequence[int]) -> Tensor:
         noise_shape = (slices, shape[-1]) if slices else (shape[-1],)

@@ -152,7 +152,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
 
     @property
     def averages_exactly(self) -> bool:
-        return self.buffer_limit is None
+        return self.buffer_limit is None and super().averages_exactly
 
     async def feed_back(self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any) -> Any:
         active = active_columns(state.rank, seen.w.shape[-1])
@@ -161,7 +161,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
             shares = torch.full_like(modes.persistence, self.beta)
         else:
             shares = compute_clear_fractions(modes.persistence, active, self.beta, self.sharpness)
-        along = seen.w if self.cleared == "average" else seen.gathered @ seen.u
+        along = seen.w if seen.cleared is None else seen.cleared
         buffer = seen.gathered - (along * shares.unsqueeze(-2).to(along.dtype)) @ seen.u.mT
         if self.buffer_limit is not None:
             buffer = await self._clip_buffer(self.buffer_limit, stack, worker, seen.gradient, buffer)

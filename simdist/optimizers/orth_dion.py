@@ -37,8 +37,10 @@ steps 2 and 3 appear as part ``P``, step 4 as ``W`` and step 5 as ``gram``.
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Mapping
+from typing import Any, ClassVar, Literal
 
+from pydantic import model_validator
 from torch import Tensor
 
 from simdist.linalg.orthonormalize import orthonormalize
@@ -47,6 +49,8 @@ from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer, LowRan
 from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 from simdist.optimizers.spectral import Scale
 from simdist.settings import Fraction
+
+_MOMENTUM_FORM = {"error_feedback": "code", "beta": 0.5, "scale": "spectral"}
 
 
 @optimizers.register("orth_dion")
@@ -80,12 +84,23 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
         error_feedback: residual update: ``paper`` is ``R <- beta (M - W U^T)``; the authors' ``code`` is ``R <- M -
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
+        form: ``momentum`` changes three defaults, to ``error_feedback: code``, ``beta: 0.5`` and ``scale: spectral``.
+            This trains better than the ``paper``'s defaults on small models (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"
     error_feedback: Literal["paper", "code"] = "paper"
     beta: Fraction = 1.0
     scale: Scale = "none"
+    form: Literal["paper", "momentum"] = "paper"
+
+    saved_if_changed: ClassVar[frozenset[str]] = LowRankOptimizer.saved_if_changed | {"form"}
+    _resets: ClassVar[Mapping[str, tuple[str, ...]]] = {"form": tuple(_MOMENTUM_FORM)}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_form(cls, given: Any) -> Any:
+        return _MOMENTUM_FORM | given if isinstance(given, dict) and given.get("form") == "momentum" else given
 
     def plan(self) -> LowRankVariant:
         return LowRankVariant(self, keep=self.beta if self.error_feedback == "paper" else 1.0, clear=self.beta)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 import torch
@@ -40,9 +40,24 @@ class Compressions:
 
     replicas: Aggregation | None = None
     shards: Aggregation | None = None
+    #: The share of rows with a gradient that a plan assumes, by parameter name.
+    _row_shares: Mapping[str, float] = field(default_factory=dict, hash=False, repr=False)
 
     def on(self, axis: str) -> Aggregation | None:
         return {"replicas": self.replicas, "shards": self.shards}[axis]
+
+    @cached_property
+    def _selected(self) -> dict[tuple[str, str, str], Aggregation | None]:
+        return {}
+
+    def _select(self, axis: str, name: str, role: str) -> Aggregation | None:
+        """Return the method for one parameter, which is the same object in every call."""
+        method = self.on(axis)
+        if method is None or method.whole:
+            return method
+        if (axis, name, role) not in self._selected:
+            self._selected[axis, name, role] = method._select(name, role)
+        return self._selected[axis, name, role]
 
     @property
     def whole(self) -> bool:
@@ -72,7 +87,7 @@ class Reduction:
 
     def compressed(self, axis: str, piece: Piece) -> bool:
         """Return whether the gradient of ``piece`` is compressed on ``axis``."""
-        method = self.chosen.on(axis)
+        method = self.chosen._select(axis, piece.name, piece.role)
         mesh = piece._placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
@@ -93,7 +108,8 @@ class Reduction:
                 for axis in ("shards", "replicas"):
                     if self.compressed(axis, piece):
                         link = self._link(axis, piece, worker, 0, like[piece.name])
-                        memories[f"{axis}/{piece.name}"] = self._method(axis).init(link, self._zeros(link, like))
+                        method = self._method(axis, piece)
+                        memories[f"{axis}/{piece.name}"] = method.init(link, self._zeros(link, like))
         return memories
 
     def _zeros(self, link: ReductionContext, like: Values) -> Tensor:
@@ -242,19 +258,35 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> Values:
-        if not gradients:
-            return {}
+        """Return the mean gradients and add the states to ``new``. The groups' methods run concurrently."""
+        groups: dict[int, dict[Piece, Tensor]] = {}
+        for piece, x in gradients.items():
+            groups.setdefault(id(self._method(axis, piece)), {})[piece] = x
+        calls = [self._compress_group(axis, group, memories, new, worker, step) for group in groups.values()]
+        results = await together(*calls) if len(calls) > 1 else [await call for call in calls]
+        return {name: mean for means in results for name, mean in means.items()}
+
+    async def _compress_group(
+        self,
+        axis: str,
+        gradients: Mapping[Piece, Tensor],
+        memories: CompressionStates,
+        new: CompressionStates,
+        worker: Worker,
+        step: int,
+    ) -> Values:
         keys = [f"{axis}/{piece.name}" for piece in gradients]
         states = [memories[key] for key in keys]
         if axis == "replicas" and worker.mesh.replicas.size == 1:
             # A subgroup of one replica sends nothing, so it skips the method, as a mesh of one does.
             new |= zip(keys, states, strict=True)
             return {piece.name: x for piece, x in gradients.items()}
-        method = self._method(axis)
+        method = self._method(axis, next(iter(gradients)))
         combine = partial(self._combine, axis, gradients, states, worker, step)
         if type(method).__module__.startswith("simdist."):  # a user's class may treat parameters by name
             rates = [self.lr(piece.name, step) if step else 0.0 for piece in gradients]
-            call = id(method), axis, worker.mesh.workers.label.purpose, step, *rates
+            shares = [self.chosen._row_shares.get(piece.name) for piece in gradients]
+            call = id(method), axis, worker.mesh.workers.label.purpose, step, *rates, *shares
             means, states = await share_requests(worker, list(gradients), call, [*gradients.values(), states], combine)
         else:
             means, states = await combine()
@@ -265,7 +297,7 @@ class Reduction:
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
         """Return the mean and the new state of each gradient, given its state ``before``."""
-        method = self._method(axis)
+        method = self._method(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
         (named, states), shared = isolate_inputs(method, (named, dict(zip(named, before, strict=True))))
@@ -302,8 +334,8 @@ class Reduction:
         local_mask: Tensor = piece._get_shard_axis(worker).share(mask, -2).squeeze(-2)
         return local_mask
 
-    def _method(self, axis: str) -> Aggregation:
-        method = self.chosen.on(axis)
+    def _method(self, axis: str, piece: Piece) -> Aggregation:
+        method = self.chosen._select(axis, piece.name, piece.role)
         assert method is not None
         return method
 
@@ -313,7 +345,7 @@ class Reduction:
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
         lr = self.lr(piece.name, step) if step else 0.0
         real = None if like is None else self._real(axis, piece, worker, like)
-        origin = piece.full_shape, piece.dim, piece._placement
+        origin = piece.full_shape, piece.dim, piece._placement, piece.role, self.chosen._row_shares.get(piece.name, 1.0)
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
@@ -322,7 +354,7 @@ class Reduction:
         for key, state in memories.items():
             axis, _, name = key.partition("/")
             link = self._link(axis, pieces[name], worker, 0)
-            for part, x in self._method(axis).memory(state, link).items():
+            for part, x in self._method(axis, pieces[name]).memory(state, link).items():
                 # The state covers the local shard on the replica axis, and the full tensor on the shard axis.
                 norm, drift = await measure_drift(worker, x, over="workers" if link.scatter else "replicas", dims=1)
                 worker.observe(matrix=name, **{f"{axis}_{part}_norm": norm, f"{axis}_{part}_drift": drift})

@@ -153,7 +153,9 @@ class Layout:
         rows = -(-shape[0] // param._placement.restrict_mesh(self.mesh).shards)
         wire: Wire | None = "vectors" if self.vectors_apart and len(param.shape) == 1 else None
         synced = not self._own_sync.get(param.name, False)
-        return Piece(param.name, shape, rows, synced, wire, param.trained, param.reached, dim, param._placement)
+        return Piece(
+            param.name, shape, rows, synced, wire, param.trained, param.reached, dim, param._placement, param.role
+        )
 
     def shard(self, full: Values, worker: Worker) -> Values:
         """Return this worker's shard ``[..., rows, ...]`` of every full parameter."""

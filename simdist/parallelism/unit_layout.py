@@ -28,6 +28,7 @@ class Piece:
         reached: Whether the loss ever depends on the parameter.
         dim: The position of the sharded dimension in the model's parameter.
         _placement: How tensor and expert parallelism divide that parameter, of which this is then one part.
+        role: The role that selects the parameter's optimizer and compressor.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Piece:
     reached: bool = True
     dim: int = 0
     _placement: Placement = UNSPLIT
+    role: str = "matrix"
 
     def __hash__(self) -> int:
         return hash(self.name)  # buffers are keys of dicts in every step

@@ -34,6 +34,7 @@ from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
+from simdist.scenario.row_shares import assume_row_shares
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_size
 from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
@@ -183,6 +184,9 @@ def build_job(scenario: Scenario, task: Task, planned: bool = False, *, compute:
         job = replace(job, shard_dims=select_shard_dims(job, only_experts=scenario.mesh.shard_dim is None))
     job = add_privacy(scenario, job, planned)
     notes = review_settings(scenario, job, planned)
+    if planned:
+        job, assumptions = assume_row_shares(scenario, job)
+        notes += assumptions
     notes += review_privacy(scenario, job, planned)
     notes += describe_padding(job)
     notes += describe_measured_times(scenario, task, compute or build_compute(scenario))

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from simdist.aggregation import Aggregation, compressions
+from simdist.aggregation.codec_mean import CodecMean
 from simdist.aggregation.robust import RobustAggregator, describe_excess_attackers
 from simdist.codecs.config import get_cached_codec
 from simdist.errors import InputError
@@ -37,10 +38,14 @@ def find_method_deviations(scenario: Scenario, job: Job) -> list[str]:
         averaged = scenario.schedule.averages(axis, job)
         layout = averaged.layout()
         reduction = averaged.reduction(layout)
-        compressed = {piece.name for piece in layout.moving if reduction.compressed(axis, piece)}
-        rules = {a.rule.name: a.rule for a in layout.assignments if not compressed.isdisjoint(a.parameters)}
-        lines += [*_check_optimizer(axis, method, rules.values()), *_check_codec_only(axis, method)]
-        lines += _check_attackers(axis, method, job)
+        pieces = [piece for piece in layout.moving if reduction.compressed(axis, piece)]
+        for part in method._list_parts():
+            compressed = {piece.name for piece in pieces if type(reduction._method(axis, piece)) is type(part)}
+            rules = {a.rule.name: a.rule for a in layout.assignments if not compressed.isdisjoint(a.parameters)}
+            lines += [*_check_optimizer(axis, part, rules.values()), *_check_codec_only(axis, part)]
+            lines += _check_attackers(axis, part, job)
+            if isinstance(part, CodecMean) and get_cached_codec(part.codec).memory == "needed":
+                lines.append(f"compression.{axis}: the error of {part.codec} is discarded; error_feedback keeps it")
         if axis == "replicas":
             lines += method._review_slicing(job.mesh.shards * scenario.mesh.tensor)
     if uncompressed_axes and scenario.wire.grads is not None:

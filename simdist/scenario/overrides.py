@@ -136,9 +136,23 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
                 parent[last] |= {
                     k: getattr(previous, source) for k, source in INTRA_SERVER_KEYS.get(str(changes[key]), {}).items()
                 }
+    for key, value in changes.items():
+        _reset_dependents(scenario, data, key, value)
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
     return keep_attached_config(scenario, validate_settings(type(scenario), data))
+
+
+def _reset_dependents(settings: Any, data: Any, key: str, value: Any) -> None:
+    """Remove the keys from ``data`` whose defaults a new value of ``key`` selects, as ``optimizer.form`` does."""
+    name, _, rest = key.partition(".")
+    if not isinstance(data, dict):
+        return
+    if rest:
+        _reset_dependents(getattr(settings, name, None), data.get(name), rest, value)
+    elif name in (resets := getattr(settings, "_resets", {})) and getattr(settings, name) != value:
+        for dependent in resets[name]:
+            data.pop(dependent, None)
 
 
 def _has_own_links(topology: Any) -> bool:

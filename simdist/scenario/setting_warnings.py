@@ -15,6 +15,7 @@ from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
 from simdist.scenario.clipping_warnings import review_clipping
 from simdist.scenario.combinations import read_setting
+from simdist.scenario.compression_warnings import review_compression
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
 from simdist.scenario.method_warnings import find_method_deviations
 from simdist.scenario.precision_warnings import review_compute_dtype, review_gpu_settings, review_loss_dtype
@@ -61,7 +62,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *([] if planned else _note_rates_and_averages(scenario, job)),
         *review_clipping(inner),
         *_note_auxiliary(scenario.optimizer.unwrap(), updated),
-        *_note_compression(scenario, job),
+        *review_compression(scenario, job),
         *_note_stages(scenario, job, planned),
         *_note_prerequisites(scenario),
         *_note_mesh(scenario, inner),
@@ -271,24 +272,6 @@ def find_non_default_settings(rule: Rule) -> dict[str, Any]:
     fields = type(rule).model_fields
     values = {key: getattr(rule, key) for key, field in fields.items() if not field.is_required()}
     return {key: value for key, value in values.items() if value != fields[key].get_default(call_default_factory=True)}
-
-
-def _note_compression(scenario: Scenario, job: Job) -> Iterator[str]:
-    for axis in ("shards", "replicas"):
-        method = job.compressions.on(axis)
-        if method is None:
-            continue
-        averaged = scenario.schedule.averages(axis, job)
-        layout = averaged.layout()
-        reduction = averaged.reduction(layout)
-        size = layout.mesh.size(axis)
-        if size == 1:
-            yield f"compression.{axis}: {method.name} has no effect because mesh.{axis} is 1"
-        elif not any(reduction.compressed(axis, piece) for piece in layout.moving):
-            yield (
-                f"compression.{axis}: {method.name} applies to none of the {len(layout.moving)} gradients, which are "
-                "averaged as usual"
-            )
 
 
 def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from simdist.aggregation import Aggregation, TouchedRows
 from simdist.codecs import VariableLengthCodec
 from simdist.codecs.config import get_cached_codec, iter_codec_settings
 from simdist.errors import InputError
@@ -28,8 +29,15 @@ def has_unequal_payloads(scenario: Any) -> bool:
     """
     mesh = scenario.mesh
     # Tensor parallelism is only planned, and a plan assumes equal sizes.
+    if mesh.tensor == 1 and min(mesh.replicas, mesh.shards) > 1 and _sends_touched_rows(scenario):
+        return True
     several = mesh.tensor == 1 and (scenario.engine.stacked or min(mesh.replicas, mesh.shards) > 1)
     return bool(several and find_variable_length_codecs(scenario))
+
+
+def _sends_touched_rows(scenario: Any) -> bool:
+    method = scenario.compression.replicas or getattr(scenario.schedule, "compression", None)
+    return isinstance(method, Aggregation) and any(isinstance(part, TouchedRows) for part in method._list_parts())
 
 
 def review_expected_ratios(scenario: Any) -> list[str]:

@@ -45,6 +45,9 @@ class Stated:
     tolerance: float = 1e-12
 
 
+#: Methods that depend on a parameter's role. Each has a test file of its name.
+BY_PARAMETER = {"grouped", "touched_rows"}
+
 CATALOGUE: dict[str, Stated] = {
     "error_feedback topk": Stated(ErrorFeedback(codec="topk(k=4, values=fp64)")),
     "error_feedback topk default": Stated(ErrorFeedback()),

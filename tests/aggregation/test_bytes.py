@@ -40,6 +40,7 @@ from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.inline import inline_worker
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Compute, Reduce
+from tests.aggregation.catalogue import BY_PARAMETER
 from tests.aggregation.harness import HSDP, KINDS, LR, SHAPES, feed, random_gradient
 from tests.communication.helpers import one_plan
 
@@ -170,7 +171,7 @@ WHOLE: dict[str, tuple[Aggregation, Callable[[int], int]]] = {
 
 
 def test_every_method_has_a_closed_form() -> None:
-    assert {method.name for method, _ in [*FORMS.values(), *WHOLE.values()]} == set(compressions.names())
+    assert {method.name for method, _ in [*FORMS.values(), *WHOLE.values()]} == set(compressions.names()) - BY_PARAMETER
 
 
 @pytest.mark.sample(10)

@@ -9,6 +9,7 @@ from simdist.aggregation import Compression, compressions
 from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.workload import ParamSpec, Task, Unit, Workload
+from tests.aggregation.catalogue import BY_PARAMETER
 from tests.codecs.catalogue import FIXED_LENGTH_NAMES
 
 CODECS = [*FIXED_LENGTH_NAMES, "topk(k=32, chunk=4096, index=packed)", "fp8_e4m3(block=128)"]
@@ -18,7 +19,7 @@ METHODS = {
     **{
         name: {"compression": {"replicas": {"name": name}}}
         for name, method in compressions.items()
-        if issubclass(method, Compression) and name != "powersgd"
+        if issubclass(method, Compression) and name not in {"powersgd", *BY_PARAMETER}
     },
     **{f"schedule {name}": {"schedule": {"name": name, "every": 1}} for name in ("sparseloco", "muloco", "sparta")},
     "ef21_muon": {"optimizer": {"name": "ef21_muon", "lr": 0.1, "codec": "topk", "form": "gather"}},

@@ -16,7 +16,7 @@ from simdist.aggregation.demo import DeMoState
 from simdist.parallelism import Compressions
 from simdist.program import MeshShape
 from simdist.program.state_serialization import from_plain, to_plain
-from tests.aggregation.catalogue import CATALOGUE, Stated
+from tests.aggregation.catalogue import BY_PARAMETER, CATALOGUE, Stated
 from tests.aggregation.harness import (
     DDP,
     FSDP,
@@ -37,7 +37,7 @@ PLACES = [(key, axis) for key, stated in CATALOGUE.items() for axis in stated.me
 
 
 def test_every_registered_compression_is_in_the_catalogue() -> None:
-    listed = {stated.method.name for stated in CATALOGUE.values()}
+    listed = {stated.method.name for stated in CATALOGUE.values()} | BY_PARAMETER
     assert sorted(listed) == sorted(compressions.names()), "add a line to tests/aggregation/catalogue.py"
     assert all(key.startswith(stated.method.name) for key, stated in CATALOGUE.items())
 

@@ -69,6 +69,9 @@ class _Ops:
 
     each: Callable[[Callable[[int], Tensor]], Tensor]
 
+    def alike(self, x: Tensor) -> Tensor:
+        return x if self.each(torch.tensor).ndim == 0 else x[None, None]
+
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Tensor:
         return function(*operands)
 

@@ -22,6 +22,7 @@ class StepIntermediates(NamedTuple):
             right factor did not compute them.
         grad: the gradient, shaped like ``gathered``. None unless :attr:`LowRankOptimizer.keeps_gradient` is set or the
             step records diagnostics.
+        cleared: the W in ``captured``, which is this replica's own with ``cleared: own`` or a ``factor_codec``.
     """
 
     gathered: Tensor
@@ -31,6 +32,7 @@ class StepIntermediates(NamedTuple):
     captured: Tensor
     squares: Tensor | None
     grad: Tensor | None
+    cleared: Tensor | None = None
 
     @property
     def gradient(self) -> Tensor:

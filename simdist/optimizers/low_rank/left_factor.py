@@ -7,6 +7,7 @@ columns flip with them. They differ in GPU speed, rounding error and recorded co
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Literal
 
@@ -65,18 +66,33 @@ def left_factor_cost(
 
 
 async def compute_left_factor(
-    stack: Stack, m: Tensor, state: Any, compressed: bool, worker: Worker, method: LeftFactorName, warmup: int
+    stack: Stack,
+    m: Tensor,
+    state: Any,
+    compressed: bool,
+    worker: Worker,
+    method: LeftFactorName,
+    warmup: int,
+    exchange: Callable[[str, Tensor], Awaitable[tuple[Tensor, Tensor]]] | None = None,
 ) -> Tensor:
-    """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M."""
+    """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M.
+
+    Args:
+        exchange: averages P over replicas in a codec. They then repeat the QR, because an encoded U is not orthonormal.
+    """
     replicas, shards = worker.mesh.replicas, worker.mesh.shards
-    owners = shards if shards.size > 1 else replicas
+    owners = shards if shards.size > 1 or exchange else replicas
     # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
     term = partial(_partial_p, len(stack.names))
     if shards.size > 1:
         # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
         p = await shards.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, part="P")
-        if compressed:
+        if exchange is not None:
+            p, _ = await exchange("P", p)
+        elif compressed:
             p = await replicas.mean(p, part="P")
+    elif exchange is not None:
+        p, _ = await exchange("P", term(m, state.basis))
     elif compressed:
         p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
     else:

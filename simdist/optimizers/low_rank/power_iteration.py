@@ -28,7 +28,7 @@ worker and matrix, with F shards, N replicas, b bytes per factor element and rin
 
 Replicas that exchange factors each keep their own residual. The mean residual is exact, but deviations from it never
 decay unless ``average_buffers_every`` or ``cleared`` is set. The right factor ``exact_svd`` works directly on M: it has
-no P, and its replicas exchange gradients.
+no P, and its replicas exchange gradients. :mod:`~simdist.optimizers.low_rank.factor_exchange` encodes the factors.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Any, ClassVar, Literal
 
 import torch
 from pydantic import model_validator
@@ -52,10 +52,12 @@ from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
+from simdist.optimizers.low_rank.factor_exchange import FactorExchangeSettings
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
+from simdist.optimizers.low_rank.state import LowRankState as LowRankState
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
@@ -70,27 +72,10 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 #: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
 #: Overrides of these methods may read the tensors that an in-place step overwrites.
-_STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank")
+_STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank", "exchange_factor")
 
 
-class LowRankState(NamedTuple):
-    """State of a low-rank optimizer.
-
-    A subclass that needs more state defines a NamedTuple with these three fields plus its own.
-    :class:`LowRankOptimizer` updates only these three, using ``_replace``.
-
-    Attributes:
-        buffer: error-feedback residual R, this worker's rows, ``[matrices, rows, cols]``.
-        basis: warm-start basis V, this worker's rows, ``[matrices, rows, rank]``.
-        step: number of steps taken (a float64 scalar).
-    """
-
-    buffer: Tensor
-    basis: Tensor
-    step: Tensor
-
-
-class LowRankOptimizer(SpectralOptimizer):
+class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     """Base class for Dion and Orth-Dion. Set exactly one of ``rank`` and ``rank_fraction``.
 
     Each step approximates the gradient plus the error-feedback residual as ``W U^T``, with an orthonormal left factor
@@ -148,7 +133,7 @@ class LowRankOptimizer(SpectralOptimizer):
 
     @property
     def averages_exactly(self) -> bool:
-        return True  # the factors are linear in the gradient
+        return not self._encodes_factors  # exact factors are linear in the gradient
 
     @property
     def step_pattern(self) -> StepPattern:
@@ -324,14 +309,15 @@ class LowRankOptimizer(SpectralOptimizer):
         nonzero = skip_padding(mark_nonzero_matrices, filled, [grad])[..., 0, 0]
         del grad
         # Steps 2 to 5: the power iteration, with all of its collectives.
-        u, w, factor = await self._factors(stack, accumulated, state, worker)
+        u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
         report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
         # Record the matmuls of steps 6 and 7. Their memory traffic is already counted in the elementwise update.
         matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
         await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
-        captured = skip_padding(torch.matmul, filled, [w if self.cleared == "average" else accumulated @ u], u.mT)
-        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad)
+        cleared = sent if sent is not None else w if self.cleared == "average" else accumulated @ u
+        captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
+        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
 
@@ -369,8 +355,8 @@ class LowRankOptimizer(SpectralOptimizer):
 
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
-    ) -> tuple[Tensor, Tensor, FactorResult]:
-        """Run one power iteration on the momentum M; return the left factor U, ``M U`` and the right factor."""
+    ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
+        """Run one power iteration on the momentum M; return U, ``M U``, its part sent in a codec, and Vbar."""
         (m, n), low_rank, choice = stack.shape, state.basis.shape[-1], self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         setting = FactorContext(choice, StackLayout(m, n, stack.count, worker))
@@ -381,14 +367,22 @@ class LowRankOptimizer(SpectralOptimizer):
             await record_compute(worker, "orth", dtype, *cost)
             u, factor = await right.apply(accumulated, state.basis, setting)
             await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
-            return u, accumulated @ u, factor
+            return u, accumulated @ u, None, factor
         await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
-        u = await compute_left_factor(stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup)
+        exchange = None
+        if compressed and self._encodes_factors:
+            exchange = partial(self._average_factor, stack, worker, int(state.step), self.get_rank(state))
+        u = await compute_left_factor(
+            stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup, exchange
+        )
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
         w = skip_padding(torch.matmul, len(stack.names), [accumulated], u)
-        if compressed:
+        sent = None
+        if exchange is not None:
+            w, sent = await exchange("W", w)
+        elif compressed:
             w = await worker.mesh.replicas.mean(w, part="W")
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await record_compute(worker, "right factor", dtype, *cost)
-        return u, w, await right.apply(w, state.basis, setting)
+        return u, w, sent, await right.apply(w, state.basis, setting)

@@ -43,6 +43,11 @@ class LowRankRule(Protocol):
     def left_factor(self) -> LeftFactorName: ...
     @property
     def cqr_warmup(self) -> int: ...
+    @property
+    def _encodes_factors(self) -> bool: ...
+    async def _average_factor(
+        self, stack: Stack, worker: Worker, step: int, rank: int | Tensor, part: str, factor: Tensor
+    ) -> tuple[Tensor, Tensor]: ...
     def plan(self) -> LowRankVariant: ...
     def low_rank(self, shape: tuple[int, ...]) -> int: ...
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool: ...
@@ -64,15 +69,23 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     dtype = rule.multiplies_in(x)
     step = int(state.step)
 
+    async def average(term: Tensor, axis: Axis, part: str) -> Tensor:
+        async def encode(chunk: Tensor) -> Tensor:
+            await rule._average_factor(stack, worker, step, rank, part, chunk.reshape(1, -1, 1))
+            return chunk
+
+        is_encoded = rule._encodes_factors and replicas.size > 1
+        return await average_partial_sums(term, 3, [axis], replicas, part, encode if is_encoded else None)
+
     basis = (await tensor.all_gather(state.basis.to(x.dtype), -1, part="V"))[..., :rank]
     await record_compute(worker, "P", dtype, matmul)
-    p = await average_partial_sums(x.mT @ basis, 3, [worker.mesh.shards], replicas, "P")
+    p = await average(x.mT @ basis, worker.mesh.shards, "P")
     # Dividing the tall products by rows costs as much as dividing them by matrices.
     cost = left_factor_cost(stack.shape[1], rank, rule.left_factor, step, rule.cqr_warmup, stack.count // tensor.size)
     await record_compute(worker, "orth", x.dtype, *cost)
     await _simulate_left_factor(rule, p, step, tensor)
     await record_compute(worker, "W", dtype, matmul)
-    w = await average_partial_sums(x @ p, 3, [tensor], replicas, "W")
+    w = await average(x @ p, tensor, "W")
 
     choice = rule.plan().right
     if choice.orthonormalization == "all_to_all":  # each shard must own equally many matrices

@@ -32,7 +32,7 @@ def reshard_compression_states(
     result: Grid = [[dict(states) for states in row] for row in initial]
     for key, fresh in initial[0][0].items():
         axis, _, name = key.partition("/")
-        method = chosen.on(axis)
+        method = chosen._select(axis, name, pieces[name].role)
         assert method is not None
         if key not in saved[0][0]:
             note(f"compression.{axis} starts from its initial state for gradients that were not compressed before")

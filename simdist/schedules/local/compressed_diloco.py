@@ -21,7 +21,7 @@ class CompressedDiLoCo(DiLoCo):
     @field_validator("compression", mode="before")
     @classmethod
     def _apply_compression_defaults(cls, value: Any, info: ValidationInfo) -> Any:
-        return cls._apply_defaults(value, info)
+        return value if isinstance(value, dict) and "groups" in value else cls._apply_defaults(value, info)
 
     def list_conflicts(self) -> Conflicts:
         own = {"compression.replicas": ("has its own compression", "schedule.compression=null")}

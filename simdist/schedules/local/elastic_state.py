@@ -59,12 +59,13 @@ def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> O
     A replica keeps its own residuals and counters. The rest restarts, because it must be equal on all ranks
     (PowerSGD's warm start) or is divided among them (the second residual of a two-shot codec).
     """
-    method = outer.reduction.chosen.replicas
-    if method is None:
+    if outer.reduction.chosen.replicas is None:
         return state
     memories = outer.reduction.init(group, outer.layout.unstack(state.anchor))
-    if not method.tracks_group_mean:
-        for key, old in state.memories.items():
+    pieces = outer.layout.pieces
+    for key, old in state.memories.items():
+        method = outer.reduction._method("replicas", pieces[key.partition("/")[2]])
+        if not method.tracks_group_mean:
             residuals = {name: getattr(old, name) for name in method.residuals}
             memories[key] = memories[key]._replace(**get_counters(old), **residuals)
     return state._replace(memories=memories)

@@ -28,4 +28,4 @@ class Preset:
         return f"{self.parameters:,} parameters: {self.source}"
 
 
-presets: Registry[Preset] = Registry("model")
+presets: Registry[Preset] = Registry("model", usage="a model preset, for `simdist plan SCENARIO --model NAME`")

@@ -1,0 +1,110 @@
+"""The exchange of low-rank factors between replicas in a codec, with error feedback through the optimizer's residual.
+
+In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, replica i has its own M_i and ``W_i = M_i U``.
+
+- An error in P only tilts the subspace. Every replica orthonormalizes the same decoded P, and whatever U misses stays
+  in the residual.
+- An error in W would be lost. Replica i therefore subtracts what it delivered, ``R_i <- keep M_i - clear S_i U^T``,
+  where the S_i average to the decoded W. With ``keep = 1``, the mean residual then equals the sum of all gradients
+  less ``clear`` times the sum of all decoded ``W U^T``, for any codec.
+
+A second residual for W would count the error twice, and in the basis of an earlier step. Subtracting the decoded mean,
+as happens under ``wire.factors``, keeps the same mean residual. But the replicas' residuals then drift apart, so that
+each W_i, and with it the codec's error, grows throughout training.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import torch
+from pydantic import model_validator
+from torch import Tensor
+from typing_extensions import Self
+
+from simdist.codecs.config import CodecName, get_cached_codec, warn_if_residual_diverges
+from simdist.exchange import Channel, MeanChannel
+from simdist.exchange.encoded_mean import average_encoded
+from simdist.optimizers.stack import Stack
+from simdist.program import Worker
+from simdist.settings import Settings
+
+
+class FactorExchangeSettings(Settings):
+    """How replicas exchange the two factors of a low-rank optimizer.
+
+    Attributes:
+        factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of a stack is one message,
+            column after column, and every replica orthonormalizes the decoded mean itself. Null uses ``wire.factors``,
+            which always applies between shards.
+        factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later.
+            This needs no further state. Either way, each replica subtracts its own factor, whatever ``cleared`` is.
+    """
+
+    factor_codec: CodecName | None = None
+    factor_feedback: bool = True
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"factor_codec", "factor_feedback"})
+
+    @model_validator(mode="after")
+    def _check_feedback(self) -> Self:
+        if self.factor_codec is not None and self.factor_feedback:
+            warn_if_residual_diverges(self.factor_codec)
+        return self
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        # Scripts pickle their optimizers, and earlier releases lacked these settings.
+        defaults = {key: type(self).model_fields[key].default for key in self.saved_if_changed}
+        super().__setstate__({**state, "__dict__": defaults | state["__dict__"]})
+
+    @property
+    def _encodes_factors(self) -> bool:
+        is_custom = type(self).exchange_factor is not FactorExchangeSettings.exchange_factor
+        return self.factor_codec is not None or is_custom
+
+    async def exchange_factor(self, stack: Stack, part: str, factor: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
+        """Average a factor over the replicas (``channel.axis``). Override this to send it in your own way.
+
+        Args:
+            part: ``P`` for the factor that is orthonormalized to U, or ``W`` for ``M U``.
+            factor: this replica's value, ``[..., matrices, rows, rank]``. Shards divide the matrices of P and the rows
+                of W.
+
+        Returns:
+            The mean, bitwise equal on all replicas, and this replica's factor as it entered the mean. What the latter
+            lacks of W stays in the residual.
+        """
+        if self.factor_codec is None:
+            return await channel.axis.mean(factor), factor
+        # Columns differ in magnitude as singular values do, so a codec's buckets should run along them.
+        columns = factor.mT
+        mean, sent = await average_encoded(get_cached_codec(self.factor_codec), columns.flatten(-3), channel)
+        return mean.unflatten(-1, columns.shape[-3:]).mT, sent.unflatten(-1, columns.shape[-3:]).mT
+
+    async def _average_factor(
+        self, stack: Stack, worker: Worker, step: int, rank: int | Tensor, part: str, factor: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Return the mean of a factor, and the value to subtract from this replica's residual."""
+        label = worker.mesh.workers.label
+        named = worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
+        channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{stack.names[0]}:{part}", step)
+        mean, sent = await self.exchange_factor(stack, part, factor, channel)
+        if not factor.is_meta:
+            real = _mark_real_elements(stack, worker, rank, part, factor)
+            mean = torch.where(real, mean, 0).contiguous()
+            sent = torch.where(real, sent, 0).contiguous()
+        return mean, sent if self.factor_feedback else factor
+
+
+def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:
+    """Return a mask without dummy matrices, padding rows and unused columns, which a lossy codec may have filled."""
+    shards = worker.mesh.shards
+    real = stack.per_matrix(factor, worker, lambda name: torch.ones(1, 1)) > 0
+    if isinstance(rank, Tensor):
+        real = real & (torch.arange(factor.shape[-1], device=factor.device) < rank[..., None, None])
+    if part == "P":
+        owned: Tensor = shards.share(real, -3)
+        return owned
+    rows = torch.arange(shards.size * stack.rows, device=factor.device).reshape(1, -1, 1) < stack.shape[0]
+    local_rows: Tensor = shards.share(worker.ops.alike(rows), -2)
+    return real & local_rows
