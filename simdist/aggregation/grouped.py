@@ -78,7 +78,7 @@ class Grouped(Compression):
     """
 
     name: str = "grouped"
-    groups: dict[str, _GroupMethod] = Field(min_length=1)
+    groups: dict[str, _GroupMethod] = Field(default_factory=dict)
 
     def _find_group(self, name: str, role: str) -> str | None:
         """Return the key of a parameter's group. The order of the keys is irrelevant, because hashes ignore it."""

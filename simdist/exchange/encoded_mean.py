@@ -5,9 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from simdist.codecs import Codec
-from simdist.exchange.channel import Channel
-from simdist.exchange.encoded_collectives import average, exact_mean, gathered, summed, two_shot, uncut
+from simdist.codecs import Codec, VariableLengthCodec
+from simdist.codecs.segmented import Segmented
+from simdist.exchange.channel import Channel, MeanChannel
+from simdist.exchange.encoded_collectives import average, cut, exact_mean, gathered, summed, two_shot, uncut
+from simdist.program import together
 
 
 async def average_encoded(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
@@ -35,3 +37,23 @@ async def average_encoded(codec: Codec, x: Tensor, channel: Channel) -> tuple[Te
     is_own = indices == channel.axis.share(indices, -1)
     errors = torch.where(is_own.unsqueeze(-1), ranks * error.unsqueeze(-2), 0)
     return mean, sent - uncut(errors, x.shape[-1])
+
+
+async def average_each(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
+    """Apply :func:`average_encoded` to each message of ``x`` [..., messages, length], in shared collectives."""
+    count, length = x.shape[-2:]
+    if isinstance(codec, VariableLengthCodec):  # each has a size of its own
+        channels = [MeanChannel(channel.axis, channel.worker, f"{channel.key}/{i}", channel.step) for i in range(count)]
+        results = await together(*(average_encoded(codec, x.select(-2, i), own) for i, own in enumerate(channels)))
+        means, parts = zip(*results, strict=True)
+        return torch.stack(means, -2), torch.stack(parts, -2)
+    # In two shots, each rank averages a slice of every message.
+    slices = channel.axis.size if codec.reduction == "two_shot" and channel.axis.size > 2 else 1
+    joined = cut(x, slices).transpose(-3, -2).flatten(-3)
+
+    def separate(flat: Tensor) -> Tensor:
+        return uncut(flat.unflatten(-1, (slices, count, -1)).transpose(-3, -2), length)
+
+    segmented = codec if codec.pointwise else Segmented(inner=codec, count=count)
+    mean, sent = await average_encoded(segmented, joined, channel)
+    return separate(mean), separate(sent)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from analysis.fidelity.measure_codecs import main as measure_codecs
-from analysis.fidelity.published.__main__ import TABLES, format_table, published
+from analysis.fidelity.published.__main__ import BY_ROLE, TABLES, format_table, published
 from simdist.aggregation import compressions
 from simdist.codecs import codec_named, codecs
 from simdist.timing.compute.codec_profiles import load_codec_times
@@ -35,7 +35,7 @@ def test_everything_that_encodes_is_on_the_page() -> None:
     page = PAGE.read_text("utf-8")
     for name in (*codecs.names(), *compressions.names()):
         known = name in codecs.names() and codec_named(name).lossless(torch.float32)
-        assert known or f"| `{name}` |" in page
+        assert known or name in BY_ROLE or f"| `{name}` |" in page
 
 
 def test_measured_codecs_are_what_a_scenario_reads(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

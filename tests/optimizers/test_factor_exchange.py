@@ -53,7 +53,10 @@ def test_two_replicas_match_a_dense_implementation(feedback, shards, is_hook):
         torch.testing.assert_close(trained.parameters["w"], x, atol=1e-10, rtol=0)
 
 
-@pytest.mark.parametrize("codec", ["bf16", "int4(bucket=8)", "sign", "topk(k=20)", "fp8_e4m3", "threshold"])
+@pytest.mark.parametrize(
+    "codec",
+    ["bf16", "int4(bucket=8)", "sign", "topk(k=10)", "fp8_e4m3", "qsdp", "randk(k=9, values=fp64)", "threshold"],
+)
 @pytest.mark.parametrize("mesh", [MeshShape(2, 1), MeshShape(3, 2)], ids=str)
 def test_residual_holds_all_that_was_not_delivered(codec, mesh):
     if codec == "threshold":  # the test driver needs equal sizes in all groups
@@ -74,6 +77,17 @@ def test_residual_holds_all_that_was_not_delivered(codec, mesh):
     assert all(torch.equal(one.parameters["w"], results[0].parameters["w"]) for one in results)
     assert not results[-1].shards[0][1:].any()
     assert not results[-1].shards[0][0, 13 // mesh.shards :].any()
+
+
+@pytest.mark.parametrize("codec", ["int4(rounding=nearest)", "sign", "topk(fraction=0.5)"])
+def test_large_matrix_does_not_affect_another_of_its_stack(codec):
+    def gradient(name, step, worker):
+        return GRADIENT("w", step, worker) * (1 if name == "w" else 1e6)
+
+    rule = OrthDion(**SETTINGS, factor_codec=codec)
+    pair = [MATRIX, harness.Parameter("large", MATRIX.shape, "matrix")]
+    got = harness.train(harness.Coroutines(), MeshShape(3, 1), rule, pair, gradient, 4).results[0]
+    torch.testing.assert_close(got.parameters["w"], train(rule, MeshShape(3, 1))[0].parameters["w"])
 
 
 def test_residuals_stay_closer_than_when_the_mean_is_subtracted():

@@ -93,10 +93,14 @@ def codec_table() -> Iterator[Sequence[str]]:
             yield f"`{name}`", *(f"{shown(encode)} + {shown(decode)}" for encode, decode in pairs)
 
 
+#: Methods that choose by a parameter's role, and so have no time for a hidden matrix.
+BY_ROLE = ("grouped", "touched_rows")
+
+
 def compression_table() -> Iterator[Sequence[str]]:
     """Yield each compressor's estimated time for one matrix gradient, including encoding and decoding."""
     yield f"compressor, {SIDE} x {SIDE} matrix", *(f"{n} replicas, {device}" for n, device in GROUPS)
-    for name in compressions.names():
+    for name in (name for name in compressions.names() if name not in BY_ROLE):
         seconds = (compression_seconds({"name": name}, n, device) for n, device in GROUPS)
         yield f"`{name}`", *map(shown, seconds)
 

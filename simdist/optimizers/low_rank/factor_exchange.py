@@ -11,6 +11,9 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, replica i
 A second residual for W would count the error twice, and in the basis of an earlier step. Subtracting the decoded mean,
 as happens under ``wire.factors``, keeps the same mean residual. But the replicas' residuals then drift apart, so that
 each W_i, and with it the codec's error, grows throughout training.
+
+Each m x n matrix has two messages for :func:`simdist.exchange.encoded_mean.average_encoded`: ``n r`` elements of P from
+the shard that owns it, and ``ceil(m / F) r`` of W from each of F shards. A stack shares its collectives.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ from typing_extensions import Self
 
 from simdist.codecs.config import CodecName, get_cached_codec, warn_if_residual_diverges
 from simdist.exchange import Channel, MeanChannel
-from simdist.exchange.encoded_mean import average_encoded
+from simdist.exchange.encoded_mean import average_each
+from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.stack import Stack
 from simdist.program import Worker
 from simdist.settings import Settings
@@ -34,7 +38,7 @@ class FactorExchangeSettings(Settings):
     """How replicas exchange the two factors of a low-rank optimizer.
 
     Attributes:
-        factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of a stack is one message,
+        factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of a matrix is a message,
             column after column, and every replica orthonormalizes the decoded mean itself. Null uses ``wire.factors``,
             which always applies between shards.
         factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later.
@@ -76,10 +80,13 @@ class FactorExchangeSettings(Settings):
         """
         if self.factor_codec is None:
             return await channel.axis.mean(factor), factor
-        # Columns differ in magnitude as singular values do, so a codec's buckets should run along them.
-        columns = factor.mT
-        mean, sent = await average_encoded(get_cached_codec(self.factor_codec), columns.flatten(-3), channel)
-        return mean.unflatten(-1, columns.shape[-3:]).mT, sent.unflatten(-1, columns.shape[-3:]).mT
+        codec = get_cached_codec(self.factor_codec)
+        count = factor.shape[-3]
+        # Shards that divide the matrices must send equally many, so their dummies cannot be left out.
+        filled = len(stack.names) if count == stack.count else count
+        # Matrices and columns differ so much in magnitude that a shared scale would round the small ones to zero.
+        mean, sent = await average_each(codec, factor.mT.narrow(-3, 0, filled).flatten(-2), channel)
+        return _join_messages(mean, factor), _join_messages(sent, factor)
 
     async def _average_factor(
         self, stack: Stack, worker: Worker, step: int, rank: int | Tensor, part: str, factor: Tensor
@@ -94,6 +101,12 @@ class FactorExchangeSettings(Settings):
             mean = torch.where(real, mean, 0).contiguous()
             sent = torch.where(real, sent, 0).contiguous()
         return mean, sent if self.factor_feedback else factor
+
+
+def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
+    """Return flat messages of columns as a factor, with zeros for the matrices that were not sent."""
+    count, rows, rank = like.shape[-3:]
+    return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 
 
 def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:

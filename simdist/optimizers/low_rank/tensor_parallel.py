@@ -71,7 +71,9 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
 
     async def average(term: Tensor, axis: Axis, part: str) -> Tensor:
         async def encode(chunk: Tensor) -> Tensor:
-            await rule._average_factor(stack, worker, step, rank, part, chunk.reshape(1, -1, 1))
+            messages = -(-stack.count // axis.size)
+            factor = chunk.new_empty(messages, -(-chunk.numel() // messages), 1)
+            await rule._average_factor(stack, worker, step, rank, part, factor)
             return chunk
 
         is_encoded = rule._encodes_factors and replicas.size > 1
