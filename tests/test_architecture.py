@@ -76,7 +76,7 @@ ROOMS = {
     "timing": "program codecs communication network files",
     # who runs programs
     "engines": "program codecs exchange communication timing machine",
-    "optim": "program optimizers engines",
+    "optim": "program codecs aggregation optimizers engines",
     "launcher": "program codecs workloads communication engines machine",
     "ray": "program engines launcher machine",
     # where the axes meet: settings only

@@ -3,6 +3,8 @@
 torchrun --nproc-per-node 4 scenarios/scripts/orth_dion.py --shards 2
 simdist launch --workers 4 scenarios/scripts/orth_dion.py --shards 2
 simdist run scenarios/scripts/orth_dion.py
+
+--compress sends 4-bit factors, the embedding's touched rows and an 8-bit head, as in docs/compression.md.
 """
 
 import argparse
@@ -25,6 +27,11 @@ from simdist.workloads.data.split import TensorBatches
 
 WIDTH, DEPTH, CONTEXT, BATCH, STEPS = 64, 4, 8, 32, 10
 SETTINGS: dict[str, Any] = {"lr": 0.02, "rank": 8, "weight_decay": 0.01, "auxiliary": {"lr": 3e-3}}
+COMPRESSED: dict[str, Any] = {
+    "form": "momentum",
+    "factor_codec": "int4(bucket=64)",
+    "compression": {"groups": {"embedding": "touched_rows(codec=bf16)", "head": "int8", "*": "bf16"}},
+}
 
 
 class ByteMLP(nn.Module):
@@ -61,20 +68,20 @@ def compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(logits, targets)
 
 
-def train(shards: int, steps: int, dtype: torch.dtype, device: torch.device) -> None:
+def train(shards: int, steps: int, dtype: torch.dtype, device: torch.device, **options: Any) -> None:
     module = make_model().to(device, dtype)
     model: nn.Module = module
     if shards == 1:
         model = DistributedDataParallel(module)
         # The optimizer disables DDP's all-reduce, and sends factors instead of the matrices' gradients.
-        optimizer = OrthDion(model, replicas=model, **SETTINGS)
+        optimizer = OrthDion(model, replicas=model, **SETTINGS, **options)
     else:
         shape = dist.get_world_size() // shards, shards
         mesh = init_device_mesh(device.type, shape, mesh_dim_names=("replicate", "shard"))
         # FSDP reduces within a replica, and the optimizer across replicas.
         for unit in (*module.blocks, module):
             fully_shard(unit, mesh=mesh["shard"])
-        optimizer = OrthDion(model, replicas=mesh["replicate"], **SETTINGS)
+        optimizer = OrthDion(model, replicas=mesh["replicate"], **SETTINGS, **options)
 
     # Any data loader works. This one draws the same batches as the scenario.
     batches = TensorBatches(make_data().tensors, 0.1, 0, BATCH, seed=0, dtype=dtype, device=device)
@@ -104,6 +111,7 @@ def main() -> None:
     parser.add_argument("--shards", type=int, default=1, help="ranks per replica: 1 is DDP, more is FSDP2")
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--dtype", choices=["float32", "float64"], default="float32")
+    parser.add_argument("--compress", action="store_true", help="compress what the replicas exchange")
     parser.add_argument("--cuda", action="store_true", help="train on GPUs, with NCCL")
     args = parser.parse_args()
 
@@ -113,7 +121,7 @@ def main() -> None:
     dist.init_process_group("nccl" if args.cuda else "gloo")
     if args.shards < 1 or dist.get_world_size() % args.shards:
         parser.error(f"got --shards {args.shards}; expected a divisor of the {dist.get_world_size()} ranks")
-    train(args.shards, args.steps, getattr(torch, args.dtype), device)
+    train(args.shards, args.steps, getattr(torch, args.dtype), device, **(COMPRESSED if args.compress else {}))
     dist.destroy_process_group()
 
 

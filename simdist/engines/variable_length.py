@@ -10,20 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-import torch
 from torch import Tensor
 
-from simdist.codecs import Payload, VariableLengthCodec
+from simdist.codecs import VariableLengthCodec
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs
-from simdist.engines.collective_ops import pairwise_sum
 from simdist.engines.dry_run import collective_output_shape
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
+from simdist.engines.worker_encoding import combine_messages
 from simdist.exchange.variable_length import broadcast_payload, gather_payloads, scatter_payloads
 from simdist.program import Axis, Worker
 from simdist.program.interception import intercept
 from simdist.program.offers import UniformCall
 from simdist.program.program import Program, ProgramWrapper, Report
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Offer, Reduce, ReduceScatter, Request
+from simdist.program.requests import AllToAll, Broadcast, Offer, Reduce, ReduceScatter, Request
 
 T = TypeVar("T")
 _AsyncFn = Callable[..., Coroutine[Any, Any, Any]]
@@ -93,18 +92,6 @@ async def _run_collective(coder: RequestCodec, worker: Worker) -> Tensor:
         result: Tensor = x.new_empty(collective_output_shape(request))
         return result
     # The ranks of an all-gather that share a process receive the same tensor, which is then decoded only once.
-    return worker.ops.apply_shared(lambda data: _combine(coder, (data, sizes), shape, rank if sliced else None), data)
-
-
-def _combine(coder: RequestCodec, payload: Payload, shape: torch.Size, slice_of: int | None) -> Tensor:
-    """Decode one message of the given ``shape`` from each rank, and concatenate or reduce them."""
-    request = coder.request
-    values = [
-        coder.decode(message, shape, request.tensor.dtype, GroupRanks([source]), slice_of)
-        for source, message in enumerate(zip(*payload, strict=True))
-    ]
-    if isinstance(request, (AllGather, AllToAll)):
-        return torch.cat(values, request.dim if isinstance(request, AllGather) else request.concat_dim)
-    assert isinstance(request, (Reduce, ReduceScatter))
-    total = pairwise_sum(values)
-    return total / len(values) if request.mean else total
+    return worker.ops.apply_shared(
+        lambda data: combine_messages(coder, (data, sizes), shape, rank if sliced else None), data
+    )

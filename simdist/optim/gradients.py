@@ -10,9 +10,10 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optim.collectives import run_program
+from simdist.optim.encoding import Encoding, Target
 from simdist.optim.param_stack import ParamStack, to_local
 from simdist.optim.process_groups import ProcessGroups
-from simdist.program import together
+from simdist.program import Axis, together
 
 
 def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf: Tensor, scale: Tensor | None) -> bool:
@@ -29,8 +30,8 @@ def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf
     return not run_program(groups.replicas.sum(found_inf.reshape(1)), groups.by_axis).item()
 
 
-def average_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_unused: bool) -> dict[Tensor, Tensor]:
-    """Return the padded gradient shard of each parameter to update, as its rule expects it. ``grad`` is not modified.
+def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_unused: bool) -> dict[Tensor, Tensor]:
+    """Return the padded gradient shard of each parameter to update.
 
     Args:
         find_unused: Whether the replicas first agree on which parameters have a gradient on any of them.
@@ -47,7 +48,6 @@ def average_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
     # DDP makes the replicas agree, or raises its own error.
     requires_all = replicas.size > 1 and groups.ddp is None and not find_unused and any(used)
     grads: dict[Tensor, Tensor] = {}
-    buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = defaultdict(list)
     for (stack, name, param), is_used in zip(entries, used, strict=True):
         if not is_used:
             if requires_all and param.requires_grad:
@@ -60,10 +60,22 @@ def average_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
         if grad.is_sparse:
             raise InputError(f"got a sparse gradient for {name!r}; expected a dense one")
         grads[param] = stack.to_shard(grad)
-        if replicas.size > 1 and not stack.syncs_replicas:
-            buckets[param.dtype, param.device].append(param)
+    return grads
+
+
+async def average_gradients(
+    targets: Sequence[Target], grads: dict[Tensor, Tensor], replicas: Axis, encoding: Encoding | None
+) -> dict[Tensor, Tensor]:
+    """Return the gradient shards as their rules expect them, averaged or not. ``grad`` is not modified."""
+    compressed = {} if encoding is None else await encoding.compress(targets, grads)
+    grads = grads | compressed
+    buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = defaultdict(list)
+    for stack, _, _ in targets:
+        for param in stack.params.values():
+            if replicas.size > 1 and not stack.syncs_replicas and param in grads and param not in compressed:
+                buckets[param.dtype, param.device].append(param)
     flats = (torch.cat([grads[param].flatten() for param in params]) for params in buckets.values())
-    means = run_program(together(*(replicas.mean(flat, wire="grads") for flat in flats)), groups.by_axis)
+    means = await together(*(replicas.mean(flat, wire="grads") for flat in flats))
     for params, mean in zip(buckets.values(), means, strict=True):
         for param, part in zip(params, mean.split([grads[param].numel() for param in params]), strict=True):
             grads[param] = part.view(grads[param].shape)

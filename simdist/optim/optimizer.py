@@ -6,17 +6,20 @@ import warnings
 import weakref
 from abc import ABC
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
-from typing import Any, SupportsIndex, TypeAlias
+from typing import Any, SupportsIndex, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
 
+from simdist.aggregation import Aggregation
+from simdist.codecs import Codec
 from simdist.errors import InputError
 from simdist.optim.collectives import run_program
-from simdist.optim.gradients import average_gradients, unscale_gradients
+from simdist.optim.encoding import Encoding, Target, strip_encoding_state
+from simdist.optim.gradients import average_gradients, collect_gradients, unscale_gradients
 from simdist.optim.group_builder import GroupBuilder
 from simdist.optim.group_settings import ParamGroup, make_rule, select_rule
 from simdist.optim.param_state import average_state, export_state
@@ -27,11 +30,15 @@ from simdist.optim.wrappers import check_not_replaced, is_called_from
 from simdist.optimizers import Rule, orth_dion
 from simdist.program import together
 
+T = TypeVar("T")
 Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] | Iterable[dict[str, Any]]
 
 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     """Base class that adapts a rule to the interface of ``torch.optim``. :class:`OrthDion` describes the arguments."""
+
+    #: A class attribute, because earlier pickles lack it.
+    _encoding: Encoding | None = None
 
     def __init__(
         self,
@@ -43,6 +50,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         seed: int = 0,
         factor_dtype: torch.dtype | None = None,
         find_unused_parameters: bool = False,
+        wire: Mapping[str, str | Codec] | None = None,
+        compression: Aggregation | Mapping[str, Any] | str | None = None,
     ) -> None:
         if not isinstance(rule, Rule) or rule.has_modes:
             raise InputError(
@@ -54,6 +63,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self.rule = rule
         self._process_groups = ProcessGroups(replicas)
         self._seed, self._factor_dtype, self._find_unused = seed, factor_dtype, find_unused_parameters
+        if getattr(rule, "factor_codec", None) is not None:
+            self._process_groups.require_replicas("factor_codec")
+        if wire or compression is not None:
+            self._encoding = Encoding(wire, compression, self._process_groups, seed)
+            if factor_dtype is not None and "factors" in self._encoding.wire:
+                raise InputError(f"factor_dtype: got {factor_dtype} and a codec for wire.factors; expected one of them")
         module = params if isinstance(params, nn.Module) else None
         self._module = None if module is None else weakref.ref(module)
         self._builder = GroupBuilder(module, roles or {})
@@ -89,6 +104,17 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._builder.follow_edits(self.rule, self.param_groups)
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
+    def _list_targets(self) -> list[Target]:
+        targets = []
+        for stack in self._cache.stacks:
+            group = self.param_groups[stack.group]
+            targets.append(Target(stack, "matrix" if group["role"] == "stacked" else group["role"], float(group["lr"])))
+        return targets
+
+    def _run(self, program: Coroutine[Any, Any, T]) -> T:
+        encoded = program if self._encoding is None else self._encoding.apply_codecs(program)
+        return run_program(encoded, self._process_groups.by_axis, self._factor_dtype)
+
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """Whether ``GradScaler`` leaves skipping to :meth:`step`, because only some replicas may overflow."""
@@ -103,12 +129,18 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._refresh(collective=True)
         names, groups = self._builder.names, self._process_groups
         self._builder.check_before_step(self.rule, self.param_groups, groups)
-        fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype}
+        fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         self._builder.report_unused_keys(self.rule, self.param_groups, fixed)
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         if isinstance(found_inf, Tensor) and not unscale_gradients(names, groups, found_inf, scale):
             return loss
-        grads = average_gradients(self._cache.stacks, groups, self._find_unused)
+        targets = self._list_targets()
+        grads = collect_gradients(self._cache.stacks, groups, self._find_unused)
+        if self._encoding is not None:
+            if not self._encoding.step:  # a script can add groups until now
+                self._encoding.check_groups(targets)
+            self._encoding.step += 1
+        grads = self._run(average_gradients(targets, grads, groups.replicas, self._encoding))
         if not grads and self._module is not None and (module := self._module()) is not None:
             check_not_replaced(module, names)
         for group in self.param_groups:
@@ -123,7 +155,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             chosen = rule.suited(stack.assignment.shape)
             lr = float(group["lr"]) * (chosen.lr / rule.lr)
             updates.append(stack.update(grads, chosen, lr, float(group["weight_decay"])))
-        run_program(together(*updates), groups.by_axis, self._factor_dtype)
+        self._run(together(*updates))
         for views in active:
             views.publish(self.state, stepped=True)
         return loss
@@ -146,7 +178,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         state = defaultdict(dict, self.state)
         for views in self._cache.views:
             state.update({param: views.strip_fields(state[param]) for param in views.stack.params.values()})
-        keys = ("rule", "_process_groups", "_seed", "_factor_dtype", "_find_unused", "_builder", "_cache")
+        keys = ("rule", "_process_groups", "_seed", "_factor_dtype", "_find_unused", "_builder", "_cache", "_encoding")
         own = {key: getattr(self, key) for key in keys}
         return {**super().__getstate__(), **own, "state": state, "_module": None, "_is_constructed": True}
 
@@ -180,18 +212,20 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
         Orth-Dion depends only on the mean residual, so one replica can save this, and any number of them can resume
         from it with the same losses up to rounding. A rule's per-replica state that cannot be averaged is left as is.
+        The state of ``compression`` is gathered from all replicas, and needs the same mesh.
         """
         self._refresh(collective=True)
         means = run_program(together(*map(average_state, self._cache.stacks)), self._process_groups.by_axis)
-        return self._pack_state(means)
+        return self._pack_state(means, merged=True)
 
-    def _pack_state(self, means: Sequence[Mapping[str, Tensor]]) -> dict[str, Any]:
+    def _pack_state(self, means: Sequence[Mapping[str, Tensor]], merged: bool = False) -> dict[str, Any]:
+        encoded = {} if self._encoding is None else self._encoding.export_state(self._list_targets(), merged)
         # The base class packs ``self.state``, and runs the user's hooks on the result.
         live, self.state = self.state, defaultdict(dict)
         try:
             for views, mean in zip(self._cache.views, means, strict=True):
                 for param, entry in export_state(views.stack, mean).items():
-                    self.state[param] = entry | views.strip_fields(live[param])
+                    self.state[param] = entry | views.strip_fields(live[param]) | encoded.get(param, {})
             return super().state_dict()
         finally:
             self.state = live
@@ -222,7 +256,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             ParamGroup({**new, "params": old["params"], "param_names": old["param_names"]}, self.rule)
             for old, new in zip(self.param_groups, deepcopy(state_dict["param_groups"]), strict=True)
         ]
-        self._cache.load(self.rule, loaded, saved, self.state)
+        resumed = (0, {}) if self._encoding is None else self._encoding.read_state(self._list_targets(), saved)
+        self._cache.load(self.rule, loaded, {param: strip_encoding_state(x) for param, x in saved.items()}, self.state)
+        if self._encoding is not None:
+            self._encoding.restore(*resumed)
         self.param_groups[:] = loaded
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
@@ -269,8 +306,12 @@ class OrthDion(RuleOptimizerBase):
         factor_dtype: The dtype in which factors are sent and summed. None uses that of the parameters.
         find_unused_parameters: Whether ``replicas`` that are not a DDP module may leave gradients None. This costs an
             all-reduce of four bytes per parameter tensor.
+        wire: The codecs for ``grads``, ``factors`` and ``statistics``, as in a scenario. They apply to what the
+            optimizer sends, and not to FSDP's own collectives.
+        compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
+            in ``step()``, after any clipping. Its state is in ``state_dict()``, but not in ``state``.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
-            and optionally ``weight_decay``, ``beta``, ``auxiliary`` and others.
+            and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
 
     Raises:
         InputError: If a setting, role or sharding is invalid, or parameters are flattened, as by FSDP1 or DeepSpeed.
@@ -289,6 +330,8 @@ class OrthDion(RuleOptimizerBase):
         seed: int = 0,
         factor_dtype: torch.dtype | None = None,
         find_unused_parameters: bool = False,
+        wire: Mapping[str, str | Codec] | None = None,
+        compression: Aggregation | Mapping[str, Any] | str | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(
@@ -299,4 +342,6 @@ class OrthDion(RuleOptimizerBase):
             seed=seed,
             factor_dtype=factor_dtype,
             find_unused_parameters=find_unused_parameters,
+            wire=wire,
+            compression=compression,
         )

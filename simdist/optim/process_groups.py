@@ -58,6 +58,14 @@ class ProcessGroups:
         copy.by_axis, copy.ddp = dict(self.by_axis), deepcopy(self.ddp, memo)
         return copy
 
+    def require_replicas(self, key: str) -> None:
+        """Raise InputError if the setting ``key`` would be ignored because the gradients arrive averaged."""
+        if "replicas" not in self.by_axis and dist.is_initialized() and dist.get_world_size() > 1:
+            raise InputError(
+                f"{key}: got a value without replicas, between which it applies; expected replicas=model under DDP, "
+                "or replicas=mesh['replicate']"
+            )
+
     def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
         """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``.
 

@@ -1,10 +1,6 @@
 """On several ranks, the torch optimizers agree with one process, with the rules' own driver and with the scenario."""
 
-import os
 import re
-import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +11,7 @@ from scenarios.scripts import orth_dion as example
 from simdist.optim import OrthDion
 from simdist.program import MeshShape
 from tests.optim.cases import PARAMETERS, RULE_RUNS, RULES, SETTINGS, STEPS, Net, is_used_rarely, train
+from tests.optim.torchrun import run_torchrun
 from tests.optimizers import harness
 
 pytestmark = pytest.mark.slow
@@ -69,17 +66,7 @@ def test_example_agrees_with_its_scenario_in_loss_and_bytes(launched, tmp_path, 
 
 @pytest.mark.exhaustive
 def test_example_trains_alike_under_torchrun():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    # Forked ranks share the imports, which take most of the time.
-    torchrun = "import simdist.optim, torch._dynamo, torch.distributed.run; torch.distributed.run.main()"
-    command = [sys.executable, "-c", torchrun, "--nproc-per-node=2", "--start-method=fork", "--master-addr=127.0.0.1"]
-    command += [f"--master-port={port}", "--run-path", example.__file__, f"--steps={STEPS}", "--dtype=float64"]
-    loopback = "lo0" if sys.platform == "darwin" else "lo"
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": loopback, "PYTHONPATH": str(Path(__file__).parents[2])}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    done = run_torchrun(2, example.__file__, f"--steps={STEPS}", "--dtype=float64")
 
     model, expected = example.make_model().double(), []
     optimizer = OrthDion(model, **example.SETTINGS)
