@@ -15,11 +15,11 @@ from simdist.runs.estimate.core import plan as planned
 from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.measured_speed import calibrate_plan
 from simdist.runs.estimate.model_argument import is_bare_model
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
 from simdist.runs.estimate.site_specs import Cluster, parse_cluster
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
+from simdist.runs.model_replacement import build_plan_points
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 
@@ -96,7 +96,8 @@ def plan(
         model: a name from ``simdist list models``, a Hugging Face model (``owner/name``, a folder or a
             ``config.json``), a scenario, the path of a scenario, or ``FILE.py:FUNCTION`` for a function that returns an
             ``nn.Module``.
-        settings: overrides, as a mapping from dotted keys to values.
+        settings: overrides, as a mapping from dotted keys to values. With ``{"workload": "llama3-8b"}``, a scenario's
+            method is planned on that model, as with ``--model``.
         sites: number of sites, each of which holds one replica and has one link to the others.
         gpus_per_site: number of GPUs at each site, 8 by default.
         link: rate and one-way latency between sites, such as ``"1Gbit/s,30ms"``.
@@ -167,7 +168,7 @@ def rank_methods(
 def _build_points(
     model: str | Scenario | Sweep, fixed: Mapping[str, Any], layout: SiteLayout, measured: MeasuredStep | None
 ) -> dict[str, Scenario]:
-    points = layout.split_batches(build_plan_scenarios(model, fixed, {}, layout), fixed)
+    points = layout.split_batches(build_plan_points(model, fixed, {}, layout), fixed)
     if measured is None:
         return points
     calibration = calibrate_plan(next(iter(points.values())), measured)

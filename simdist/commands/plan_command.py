@@ -37,12 +37,13 @@ from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.measured_speed import calibrate_plan
 from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
 from simdist.runs.estimate.model_argument import is_bare_model
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.notes import list_plan_notes
 from simdist.runs.estimate.remedies import find_remedy
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.model_replacement import build_plan_points
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set
@@ -59,7 +60,7 @@ def resolve_plan_scenarios(
         InputError: if the model is unknown or a setting is invalid.
     """
     resolved, fixed, varied = _resolve_model(model, bool(over)), parse_set(changes), parse_over(over)
-    points = build_plan_scenarios(resolved, fixed, varied, layout)
+    points = build_plan_points(resolved, fixed, varied, layout)
     return layout.split_batches(points, {*fixed, *varied}) if layout else points
 
 
