@@ -20,6 +20,7 @@ from simdist.program.placement import Placement
 from simdist.program.random import normal
 from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
+from simdist.workloads.byte_pairs import tokenize_with_own_merges
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
@@ -74,10 +75,14 @@ class Decoder(Workload):
             (docs/data.md). If null, all sample from all of it.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
+        tokenizer: ``bpe`` trains a byte-pair tokenizer of ``vocabulary`` tokens on the corpus's training split. If
+            null, text is read as bytes.
     """
 
     loss_unit: ClassVar[str] = "nats per token"
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"head_dim", "qk_norm", "experts", "active_experts"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
+        {"head_dim", "qk_norm", "experts", "active_experts", "tokenizer"}
+    )
 
     name: str = "decoder"
     width: PositiveInt
@@ -107,6 +112,7 @@ class Decoder(Workload):
     validation_batches: PositiveInt = 4
     repeat: bool = False
     partition: PartitionSetting = None
+    tokenizer: Literal["bpe"] | None = None
 
     @model_validator(mode="after")
     def _check_sizes(self) -> Self:
@@ -163,6 +169,8 @@ class Decoder(Workload):
         text = None
         if device.type != "meta":
             corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
+            if self.tokenizer is not None:
+                corpus = tokenize_with_own_merges(corpus, self.vocabulary)
             corpus.check_vocabulary(self.vocabulary, "workload.vocabulary={}")
             corpus.check_length(self.context + 1)
             text = WindowSampler(corpus, self.context, self.batch, seed, device)
