@@ -50,6 +50,7 @@ SMALLER: dict[str, list[str]] = {
     "low_communication_study": SMALL_GPT,
     "federated_uplink": ["schedule.every=2"],
     "fine_tuning": ["workload.context=16", "workload.batch=1"],
+    "orth_dion_ranks": [*SMALL_GPT, "workload.tokenizer=null"],
     # one worker alone would send nothing
     "orth_dion_verdict": [*SMALL_GPT, "mesh.shards=2"],
     "pipeline_over_wan": [*SMALL_GPT, "workload.depth=4"],

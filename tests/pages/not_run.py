@@ -8,6 +8,7 @@ NOT_RUN = {
     "pre-commit install": "changes the clone's hooks",
     "python": "measures, draws for minutes, or needs root; tests/analysis has the parts",
     "sudo python": "needs root",
+    "torchrun": "starts real ranks; tests/optim does that with the same settings",
     "git clone": "needs the internet",
     "pip install": "needs what a machine installs from; make install is the same",
     "tensorboard": "serves until it is ended",
