@@ -63,10 +63,18 @@ def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
     return grads
 
 
-async def average_gradients(
-    targets: Sequence[Target], grads: dict[Tensor, Tensor], replicas: Axis, encoding: Encoding | None
+def average_gradients(
+    targets: Sequence[Target], grads: dict[Tensor, Tensor], groups: ProcessGroups, encoding: Encoding | None
 ) -> dict[Tensor, Tensor]:
     """Return the gradient shards as their rules expect them, averaged or not. ``grad`` is not modified."""
+    program = _average(targets, grads, groups.replicas, encoding)
+    # `simdist launch` recognizes gradient traffic by this call site.
+    return run_program(program if encoding is None else encoding.apply_codecs(program), groups.by_axis)
+
+
+async def _average(
+    targets: Sequence[Target], grads: dict[Tensor, Tensor], replicas: Axis, encoding: Encoding | None
+) -> dict[Tensor, Tensor]:
     compressed = {} if encoding is None else await encoding.compress(targets, grads)
     grads = grads | compressed
     buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = defaultdict(list)

@@ -6,10 +6,10 @@ import warnings
 import weakref
 from abc import ABC
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
-from typing import Any, SupportsIndex, TypeAlias, TypeVar
+from typing import Any, SupportsIndex, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -30,7 +30,6 @@ from simdist.optim.wrappers import check_not_replaced, is_called_from
 from simdist.optimizers import Rule, orth_dion
 from simdist.program import together
 
-T = TypeVar("T")
 Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] | Iterable[dict[str, Any]]
 
 
@@ -111,10 +110,6 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             targets.append(Target(stack, "matrix" if group["role"] == "stacked" else group["role"], float(group["lr"])))
         return targets
 
-    def _run(self, program: Coroutine[Any, Any, T]) -> T:
-        encoded = program if self._encoding is None else self._encoding.apply_codecs(program)
-        return run_program(encoded, self._process_groups.by_axis, self._factor_dtype)
-
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """Whether ``GradScaler`` leaves skipping to :meth:`step`, because only some replicas may overflow."""
@@ -140,7 +135,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             if not self._encoding.step:  # a script can add groups until now
                 self._encoding.check_groups(targets)
             self._encoding.step += 1
-        grads = self._run(average_gradients(targets, grads, groups.replicas, self._encoding))
+        grads = average_gradients(targets, grads, groups, self._encoding)
         if not grads and self._module is not None and (module := self._module()) is not None:
             check_not_replaced(module, names)
         for group in self.param_groups:
@@ -155,7 +150,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             chosen = rule.suited(stack.assignment.shape)
             lr = float(group["lr"]) * (chosen.lr / rule.lr)
             updates.append(stack.update(grads, chosen, lr, float(group["weight_decay"])))
-        self._run(together(*updates))
+        program = together(*updates)
+        if self._encoding is not None:
+            program = self._encoding.apply_codecs(program)
+        run_program(program, groups.by_axis, self._factor_dtype)
         for views in active:
             views.publish(self.state, stepped=True)
         return loss
