@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from simdist.aggregation.error_feedback import ErrorFeedback
     from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
     from simdist.aggregation.geometric_median import GeometricMedian
+    from simdist.aggregation.grouped import Grouped
     from simdist.aggregation.krum import Krum
     from simdist.aggregation.majority_vote import MajorityVote
     from simdist.aggregation.nearest_neighbor_mixing import NearestNeighborMixing
     from simdist.aggregation.powersgd import PowerSGD
     from simdist.aggregation.sparseloco import SparseLoCo
     from simdist.aggregation.stacked_vectors import aggregate_vectors
+    from simdist.aggregation.touched_rows import TouchedRows
 
 __all__ = [
     "EF21",
@@ -35,6 +37,7 @@ __all__ = [
     "ErrorFeedback",
     "FullGradientAggregator",
     "GeometricMedian",
+    "Grouped",
     "Krum",
     "MajorityVote",
     "MeanAroundMedian",
@@ -46,6 +49,7 @@ __all__ = [
     "SignFlip",
     "SparseLoCo",
     "Tensors",
+    "TouchedRows",
     "TrimmedMean",
     "aggregate_vectors",
     "compressions",
@@ -60,11 +64,13 @@ _METHODS = {
     "ef21": "simdist.aggregation.ef21:EF21",
     "error_feedback": "simdist.aggregation.error_feedback:ErrorFeedback",
     "geometric_median": "simdist.aggregation.geometric_median:GeometricMedian",
+    "grouped": "simdist.aggregation.grouped:Grouped",
     "krum": "simdist.aggregation.krum:Krum",
     "majority_vote": "simdist.aggregation.majority_vote:MajorityVote",
     "nnm": "simdist.aggregation.nearest_neighbor_mixing:NearestNeighborMixing",
     "powersgd": "simdist.aggregation.powersgd:PowerSGD",
     "sparseloco": "simdist.aggregation.sparseloco:SparseLoCo",
+    "touched_rows": "simdist.aggregation.touched_rows:TouchedRows",
 }
 _OTHER_EXPORTS = (
     "simdist.aggregation.gathered_gradients:FullGradientAggregator",
