@@ -293,21 +293,22 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     ) -> tuple[Tensor, Any]:
         """Run one power iteration, update the weights and the residual, and return the new parameters and state.
 
-        The comments number the steps as in the module docstring.
+        The comments number the steps as in the module docstring. ``tests/optimizers/references.py`` has the same step
+        on whole matrices.
         """
         if stack._slices > 1:
             return x, await tensor_parallel.simulate_step(self, stack, x, state, worker)
-        stored_dtypes = state.buffer.dtype, state.basis.dtype
+        buffer_dtype = state.buffer.dtype
+        basis_dtype = state.basis.dtype
         state = state._replace(buffer=state.buffer.to(x.dtype), basis=state.basis.to(x.dtype))
-        # Step 1: M = G + R.
         filled = len(stack.names)
-        if in_place:
-            accumulated = skip_padding(Tensor.add_, filled, [state.buffer, grad])
-        else:
-            accumulated = skip_padding(torch.add, filled, [grad, state.buffer])
+
+        # Step 1: M = G + R.
+        accumulated = _add_residual(grad, state.buffer, filled, in_place)
         kept_grad = grad if self.keeps_gradient or worker.measures else None
         nonzero = skip_padding(mark_nonzero_matrices, filled, [grad])[..., 0, 0]
         del grad
+
         # Steps 2 to 5: the power iteration, with all of its collectives.
         u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
         report_rank_loss(worker, stack.names, int(state.step), factor.count_directions(), self.get_rank(state), nonzero)
@@ -315,31 +316,43 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         matmul = replace(self._matmul_cost(stack, state), numbers=0.0)
         await record_compute(worker, "factors", self.multiplies_in(x), matmul, matmul)
 
-        cleared = sent if sent is not None else w if self.cleared == "average" else accumulated @ u
-        captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
-        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         # Step 6: X <- (1 - lr wd) X - lr scale Vbar U^T.
         size = lr * self.update_size(stack, state)
+        new = skip_padding(partial(self._descend_along, stack, lr, in_place), filled, [x, factor.update], u, size)
 
-        def descend(x: Tensor, v: Tensor, u: Tensor, size: float | Tensor) -> Tensor:
-            if in_place:
-                return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
-            return self.decayed(stack, x, lr) - size * (v @ u.mT)
-
-        new = skip_padding(descend, filled, [x, factor.update], u, size)
-        extra_metrics = self.noted(stack, state)
         # Step 7: R <- keep M - clear W U^T.
-        if in_place:
-            skip_padding(self.plan().overwrite_residual, filled, [accumulated, captured])
-        else:
-            state = await self.feed_back(stack, worker, seen, state)
-        if self._should_average_buffers(stack, int(state.step) + 1):
-            state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
+        cleared = sent
+        if cleared is None:
+            cleared = w if self.cleared == "average" else accumulated @ u
+        captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
+        seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
+        extra_metrics = self.noted(stack, state)
+        state = await self._update_residual(stack, worker, seen, state, in_place)
         if worker.measures:
             await record_low_rank_diagnostics(stack, worker, seen, state.buffer, extra_metrics)
+
         # Step 8: V <- Vbar. Adaptive-rank optimizers then resize the basis.
-        state = await self.adapt(stack, worker, seen, state._replace(basis=factor.basis, step=state.step + 1))
-        return new, state._replace(buffer=state.buffer.to(stored_dtypes[0]), basis=state.basis.to(stored_dtypes[1]))
+        state = state._replace(basis=factor.basis, step=state.step + 1)
+        state = await self.adapt(stack, worker, seen, state)
+        return new, state._replace(buffer=state.buffer.to(buffer_dtype), basis=state.basis.to(basis_dtype))
+
+    def _descend_along(
+        self, stack: Stack, lr: float, in_place: bool, x: Tensor, v: Tensor, u: Tensor, size: float | Tensor
+    ) -> Tensor:
+        if in_place:
+            return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
+        return self.decayed(stack, x, lr) - size * (v @ u.mT)
+
+    async def _update_residual(
+        self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, in_place: bool
+    ) -> Any:
+        if in_place:  # M is in the state's own buffer
+            skip_padding(self.plan().overwrite_residual, len(stack.names), [seen.gathered, seen.captured])
+            return state
+        state = await self.feed_back(stack, worker, seen, state)
+        if self._should_average_buffers(stack, int(state.step) + 1):
+            state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
+        return state
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
         """Return the dtype that the timing model assumes for matmuls with the momentum."""
@@ -386,3 +399,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await record_compute(worker, "right factor", dtype, *cost)
         return u, w, sent, await right.apply(w, state.basis, setting)
+
+
+def _add_residual(grad: Tensor, residual: Tensor, filled: int, in_place: bool) -> Tensor:
+    if in_place:
+        return skip_padding(Tensor.add_, filled, [residual, grad])
+    return skip_padding(torch.add, filled, [grad, residual])
