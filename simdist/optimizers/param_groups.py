@@ -36,6 +36,7 @@ class ParameterInfo(Protocol):
 WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
 
 
+# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Assignment:
     """A group of same-shape parameters and the (main or auxiliary) optimizer that updates them.

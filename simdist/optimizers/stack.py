@@ -12,6 +12,7 @@ from torch import Tensor
 from simdist.program import MeshShape, Worker
 
 
+# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Stack:
     """A batch of parameters with the same shape and role that one optimizer updates together.

@@ -65,6 +65,7 @@ class Compressions:
         return self.replicas is not None and self.replicas.whole
 
 
+# For earlier releases, compat/legacy_mixins.py adds members.
 @dataclass(frozen=True)
 class Reduction:
     """The reduction of per-worker gradients to the mean gradient shards that the optimizers consume.

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from simdist.workloads.workload import Task
 
 
+# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class Job:
     """A training job: the task, optimizer, mesh and training options.

@@ -44,6 +44,7 @@ GradientSync: TypeAlias = Literal["by_unit", "once"]
 Sharding: TypeAlias = Literal["optimizer", "gradients", "full"]
 
 
+# For earlier releases, compat/legacy_mixins.py adds methods and wraps ``shard``.
 class Layout:
     """The sharding of a model's parameters, grouped into FSDP units for communication and stacks for the optimizers.
 

@@ -117,6 +117,7 @@ class Piece:
         return torch.where(real.reshape(*real.shape, *(1 for _ in self.shape[1:])), x, 0)
 
 
+# For earlier releases, compat/legacy_mixins.py wraps the constructor.
 @dataclass(frozen=True)
 class UnitLayout:
     """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.

@@ -75,6 +75,7 @@ class ParamSpec:
         return self.trained and self.reached
 
 
+# For earlier releases, compat/legacy_mixins.py adds members and wraps the constructor.
 @dataclass(frozen=True)
 class Unit:
     """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.

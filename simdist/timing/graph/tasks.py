@@ -123,6 +123,7 @@ class StepGraph:
         return tuple(map(tuple, dependents))
 
 
+# For earlier releases, compat/legacy_mixins.py adds members.
 class GraphBuilder:
     """Builder that converts the operations of a training step to a graph of tasks on CUDA-like streams."""
 
