@@ -120,7 +120,8 @@ class RequestCodec:
         """Reassemble messages ``[*workers, messages, length]`` into the ``shape`` that they were split from."""
         message_shape = torch.Size(shape[lead:])
         if isinstance(self.request, ReduceScatter):
-            dim, size = self.request.dim, self.request.axis.size
+            dim = self.request.dim
+            size = self.request.axis.size
             split_index = len(message_shape) + dim
             slice_shape = (
                 *message_shape[:split_index],
@@ -167,7 +168,8 @@ class RequestCodec:
         """
         if self.codec is None:
             return payload[0]
-        noise, slices = self._noise(members), self.request.axis.size
+        noise = self._noise(members)
+        slices = self.request.axis.size
         if slice_of is not None:
             full_noise = noise
 
@@ -192,7 +194,8 @@ class RequestCodec:
         if self.codec.random == "no":
             return silent
         per_rank = self.codec.random == "own"
-        label, lead = self.request.label, members.lead
+        label = self.request.label
+        lead = members.lead
         purpose = f"wire/{label.purpose}/{label.tensor}/{label.wire}/{self.request.axis.name}{what}"
         generators = [stream(self.seed, purpose, rank, self.step) for rank in (members.places if per_rank else [0])]
         dim = members.dim if per_rank else None
@@ -234,7 +237,9 @@ class RequestCodec:
     def _describe(self, sent: PayloadSize, root: int) -> tuple[CollectiveOp, ...]:
         assert self.codec is not None
         assert not isinstance(self.codec, VariableLengthCodec), "the program needs support_variable_length()"
-        request, label, phases = self.request, self.request.label, self.phases
+        request = self.request
+        label = self.request.label
+        phases = self.phases
         size = sent.payload * (request.axis.size if phases == ("all_gather",) else 1)
         codec_label = label.encoding or self.codec.label
         # A reduction with several phases is not split by gradient.

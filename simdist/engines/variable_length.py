@@ -39,7 +39,8 @@ class VariableLengthProgram(ProgramWrapper):
     """Wrapper that replaces a program's collectives on variable-length codecs by collectives of fixed size."""
 
     def __init__(self, program: Program, wiring: WireCodecs) -> None:
-        self._program, self._wiring = program, wiring
+        self._program = program
+        self._wiring = wiring
         #: One wrapper per uniform function, because a dry run recognizes repeated calls by their function.
         self._uniform: dict[_AsyncFn, _AsyncFn] = {}
 
@@ -72,10 +73,13 @@ class VariableLengthProgram(ProgramWrapper):
 
 async def _run_collective(coder: RequestCodec, worker: Worker) -> Tensor:
     """Encode the input of ``coder.request``, exchange the payloads and return this rank's result."""
-    request, codec, x = coder.request, coder.codec, coder.request.tensor
+    request = coder.request
+    codec = coder.codec
+    x = coder.request.tensor
     assert codec is not None
     assert isinstance(request.axis, Axis)
-    axis, summed = request.axis.labelled(request.label), isinstance(request, (Reduce, ReduceScatter))
+    axis = request.axis.labelled(request.label)
+    summed = isinstance(request, (Reduce, ReduceScatter))
     # A dry run shares a call between workers only if it does not read their ranks.
     rank = 0 if x.is_meta else axis.index
     assert rank is not None, "variable-length codecs do not run on stacked workers"

@@ -85,7 +85,8 @@ def _serve_hub(
         ranks.extend(started := block.fork(numbers))
         return started
 
-    deadline, next_beat = math.inf, 0.0
+    deadline = math.inf
+    next_beat = 0.0
     for readable in _poll_ranks(block, ranks, links, hub.handle):
         for link in readable:
             for frame in link.receive():
@@ -139,7 +140,9 @@ def _poll_ranks(
 
 def _serve_children(spec: ScriptSpec, block: RankBlock, parent: LocalRank, driver: Connection) -> Outcome:
     """Run a hub for each complete set of ranks that ``parent`` starts, until it exits. Their steps form one run."""
-    total, workers, deadline = Outcome(None), 0, math.inf
+    total = Outcome(None)
+    workers = 0
+    deadline = math.inf
     joined: dict[int, LocalRank] = {}
     while total.error is None and time.monotonic() < deadline:
         if block.lobby in wait([block.lobby, parent.connection], POLL_SECONDS):
@@ -148,16 +151,19 @@ def _serve_children(spec: ScriptSpec, block: RankBlock, parent: LocalRank, drive
                 driver.send(Spawned(workers := request.workers))
             if problem := _check_request(request, workers, joined):
                 return Outcome(problem)
-            joined[request.rank], deadline = child, min(deadline, time.monotonic() + request.timeout)
+            joined[request.rank] = child
+            deadline = min(deadline, time.monotonic() + request.timeout)
             if len(joined) == workers:
                 last = _run_hub(spec, block, [joined.pop(rank) for rank in range(workers)], [], driver)
-                notes, peak = tuple(dict.fromkeys(total.notes + last.notes)), max(total.peak_rss, last.peak_rss)
+                notes = tuple(dict.fromkeys(total.notes + last.notes))
+                peak = max(total.peak_rss, last.peak_rss)
                 total = last._replace(notes=notes, peak_rss=peak, encoded=total.encoded | last.encoded)
                 deadline = math.inf
             continue
         for message, _ in parent.receive():
             if isinstance(message, Exit):
-                total, deadline = total._replace(error=message.error and f"the parent process {message.error}"), 0.0
+                total = total._replace(error=message.error and f"the parent process {message.error}")
+                deadline = 0.0
             elif isinstance(message, Failure):
                 return Outcome(f"the script {message.error}")
             elif getattr(message, "trains", True):

@@ -65,8 +65,12 @@ class Hub:
         sample: RankSample | None = None,
     ) -> None:
         self.failed = False
-        self._ports, self._seed, self._on_step = dict(enumerate(ports)), seed, on_step
-        self._max_steps, self._steps, self._sample = max_steps, Counter[int](), sample
+        self._ports = dict(enumerate(ports))
+        self._seed = seed
+        self._on_step = on_step
+        self._max_steps = max_steps
+        self._steps = Counter[int]()
+        self._sample = sample
         self._issued = Counter[tuple[str, tuple[int, ...], int]]()
         #: The calls and inputs of incomplete collectives by group rank, keyed by (group, members, sequence number).
         self._open: dict[tuple[str, tuple[int, ...], int], dict[int, tuple[Call, Tensor]]] = defaultdict(dict)
@@ -82,7 +86,8 @@ class Hub:
         self._waiting: dict[int, Wait | StoreRequest] = {}
         self._store = StoreState()
         #: The logical time in seconds, and its value when each rank last blocked.
-        self._now, self._blocked_at = 0.0, dict[int, float]()
+        self._now = 0.0
+        self._blocked_at: dict[int, float] = {}
         #: How often a rank has repeated a request since the last call, step or change of the store.
         self._retries = Counter[tuple[int, Wait | StoreRequest]]()
         #: The first error of each rank.
@@ -112,7 +117,8 @@ class Hub:
             if (error := self._exits.setdefault(rank, message).error) is not None:
                 self._fail(rank, error)
         else:
-            self._waiting[rank], self._blocked_at[rank] = message, self._now
+            self._waiting[rank] = message
+            self._blocked_at[rank] = self._now
             self._resume(rank)
         if self.is_idle and not (self.failed or self._lacks_ranks() or self._match_any_source() or self._stop_rank()):
             self._resume_earliest()
@@ -171,7 +177,8 @@ class Hub:
             self._join(rank, call, data)
 
     def _join(self, rank: int, call: Call, data: Tensor) -> None:
-        number, place = self._issued[call.group, call.members, rank], call.members.index(rank)
+        number = self._issued[call.group, call.members, rank]
+        place = call.members.index(rank)
         self._issued[call.group, call.members, rank] += 1
         key = call.group, call.members, number
         posted = self._past.get(key) or self._open[key]
@@ -194,7 +201,8 @@ class Hub:
     def _complete(self, parts: Sequence[tuple[Call, Tensor]], places: Sequence[int], number: int) -> None:
         """Finish a collective for the group ranks ``places``, given the call and input of every group rank."""
         calls, inputs = zip(*parts, strict=True)
-        members, value = calls[0].members, find_placeholder(calls)
+        members = calls[0].members
+        value = find_placeholder(calls)
         try:
             outputs = compute_outputs(calls, inputs, self._seed, number) if value is None else [None] * len(calls)
         except Exception as error:  # such as from a user's codec; the host must live to report it
@@ -293,7 +301,8 @@ class Hub:
                 due.append((self._blocked_at[rank] + max(delay, request.timeout), rank))
         if due:
             deadline, rank = min(due)
-            self._now, request = max(self._now, deadline), self._waiting[rank]
+            self._now = max(self._now, deadline)
+            request = self._waiting[rank]
             self._retries[rank, request] += 1
             if not (isinstance(request, StoreRequest) and self._use_store(rank, request)):
                 self._reply(rank, Reply.TIMEOUT)

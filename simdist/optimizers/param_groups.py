@@ -69,7 +69,8 @@ class Assignment:
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
         """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
-        values, dim = [local[name] for name in self.parameters], -len(self.stack.shape) - 1
+        values = [local[name] for name in self.parameters]
+        dim = -len(self.stack.shape) - 1
         if self._slices is not None:  # only in plans, which need no values
             return values[0].new_empty(self.stack.count, self.stack.rows, self.stack.shape[1] // self.stack._slices)
         if self.whole:
@@ -112,7 +113,8 @@ def restore_unused_params(
         before: (parameters, state) before the step.
         after: (parameters, state) after the step.
     """
-    (x, state), (new, new_state) = before, after
+    x, state = before
+    new, new_state = after
     if any(isinstance(part, DynamicState) for part in state):
         return after
     flags = torch.stack([reached[name] for name in a.parameters], -1)

@@ -249,7 +249,8 @@ class Layout:
 
     def reduction_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
         """Return the first collective that reduces ``buffer``, or ``"own"`` if the gradients are first used locally."""
-        mesh, wire = worker.mesh, buffer[0].wire
+        mesh = worker.mesh
+        wire = buffer[0].wire
         if mesh.shards.size > 1:
             return mesh.shards.reduce_scatter_request(None, -1, mean=True, wire=wire)
         if mesh.replicas.size > 1 and all(piece.synced for piece in buffer):

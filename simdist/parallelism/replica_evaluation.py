@@ -30,7 +30,8 @@ class ReplicaEvaluation:
     layout: Layout
 
     def __init__(self, job: Job) -> None:
-        self.job, self.layout = job, job.layout()
+        self.job = job
+        self.layout = job.layout()
         #: How the schedule combines the replicas' gradients or changes.
         self.aggregation = job.compressions.replicas
 
@@ -55,7 +56,8 @@ class ReplicaEvaluation:
 
     async def score(self, worker: Worker, params: Values, buffers: Values) -> Report:
         """Like :meth:`loss_of`, but return ``val_loss`` and the task's other metrics."""
-        task, world = self.job.task, worker.mesh.measuring().workers
+        task = self.job.task
+        world = worker.mesh.measuring().workers
         params = {name: self.job.precision.computing(x) for name, x in params.items()}
         buffers = {name: await world.broadcast(x, 0) for name, x in buffers.items()}
         if self.job.stage is not None:
@@ -70,10 +72,12 @@ class ReplicaEvaluation:
 
     async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
         """Return the validation metrics of the assembled model, without codecs. The stages share the batches."""
-        task, mesh = stage.split.whole, worker.mesh.measuring()
+        task = stage.split.whole
+        mesh = worker.mesh.measuring()
         if any(x.is_meta for x in params.values()):
             return {"val_loss": torch.empty((), device="meta")}
-        params, buffers = await assemble_params(worker, stage, params), await assemble_buffers(worker, stage, buffers)
+        params = await assemble_params(worker, stage, params)
+        buffers = await assemble_buffers(worker, stage, buffers)
         buffers |= await recompute_norm_statistics(replace(self.job, task=task), worker, params, buffers)
         share = slice(stage.index, None, mesh.stages.size)
         if task.metrics:
@@ -100,11 +104,9 @@ class ReplicaEvaluation:
             params = {piece.name: mean[piece.name] for unit in self.layout.units for piece in unit.pieces}
             report = await self.score(worker, params, await self.combine_buffers(worker, state.buffers))
         if self.job.judges != "mean":
-            full, replicas, losses = (
-                await self.whole(worker, self.get_eval_shards(worker, state)),
-                worker.mesh.measuring().replicas,
-                [],
-            )
+            full = await self.whole(worker, self.get_eval_shards(worker, state))
+            replicas = worker.mesh.measuring().replicas
+            losses = []
             for replica in range(replicas.size):
                 # Validation batches are split over all workers, so the replicas are evaluated one at a time.
                 received = await together(*(replicas.broadcast(x, replica) for x in full.values()))
@@ -187,7 +189,8 @@ class ReplicaEvaluation:
             return state._replace(averages=blend_averages(previous, state.params, job.ema))
         if job.swa is None:
             return state
-        count, current = job.swa.count_models(step), self.evaluated(worker, state)
+        count = job.swa.count_models(step)
+        current = self.evaluated(worker, state)
         if job.updates_average(step):
             return state._replace(averages=[a + (x - a) / count for a, x in zip(previous, current, strict=True)])
         return state._replace(averages=current if step <= job.swa.start else previous)

@@ -237,7 +237,9 @@ def build_engine(
         stacked: :func:`should_stack` for the checkpoint to resume from, if there is one.
     """
     stacked = should_stack(scenario) if stacked is None else stacked
-    engine, mesh, wiring = scenario.engine, scenario.mesh.shape, build_wiring(scenario)
+    engine = scenario.engine
+    mesh = scenario.mesh.shape
+    wiring = build_wiring(scenario)
     if engine.name == "ray":
         from simdist.ray.engine import RayEngine, StackingMode
 
@@ -270,7 +272,9 @@ def build_engine(
 
 def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
     """Return the engine, not yet started, for a scenario whose workers issue different operations (event-driven)."""
-    mesh, wiring, engine = scenario.mesh.shape, build_wiring(scenario), scenario.engine
+    mesh = scenario.mesh.shape
+    wiring = build_wiring(scenario)
+    engine = scenario.engine
     if engine.name == "ray":
         from simdist.ray.event_engine import RayEventEngine
 
@@ -318,7 +322,9 @@ def build_program(scenario: Scenario, job: Job) -> Program:
 
 def build_script(scenario: Scenario, job: Job) -> ProgramSpec:
     """Bundle the workers' training loop with the step count and whether its results are independent of timing."""
-    program, engine, timeless = build_program(scenario, job), scenario.engine, scenario.schedule.timeless
+    program = build_program(scenario, job)
+    engine = scenario.engine
+    timeless = scenario.schedule.timeless
     return ProgramSpec(program, scenario.steps, timeless, select_device(scenario), engine.stacked, engine.chunk)
 
 

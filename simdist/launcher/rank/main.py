@@ -81,7 +81,9 @@ class RankProcess:
         self._regions = CompiledRegions()
         meter = FlopMeter(self._regions) if spec.flops_per_second is None else ThreadTimeMeter(spec.flops_per_second)
         self._context = RankContext(spec, rank, HubConnection(connection, arena), meter, Recorder(meter.take))
-        self._steps, self._connection, self._lobby = StepTracker(self._context), connection, lobby
+        self._steps = StepTracker(self._context)
+        self._connection = connection
+        self._lobby = lobby
         self._pid: int | None = os.getpid()
         self._notes: list[str] = []
         self.commands: list[str] = []
@@ -94,7 +96,9 @@ class RankProcess:
 
     def install(self) -> None:
         """Patch torch in this process, and begin to record."""
-        context, steps, exit_now = self._context, self._steps, os._exit
+        context = self._context
+        steps = self._steps
+        exit_now = os._exit
         raise_allocator_thresholds()
         self._notes = install_hooks(context)
         memory = MemoryMeter(context.recorder)
@@ -134,10 +138,13 @@ class RankProcess:
             return
         rank = rank if rank >= 0 else int(os.environ["RANK"])
         workers = workers if workers >= 0 else int(os.environ["WORLD_SIZE"])
-        arena, (self._connection, theirs), self._pid = Arena(), Pipe(), os.getpid()
+        arena = Arena()
+        self._connection, theirs = Pipe()
+        self._pid = os.getpid()
         with theirs:
             send_request(self._lobby, JoinRequest(rank, workers, timeout, self._pid), theirs, arena)
-        context.rank, context.spec = rank, replace(context.spec, workers=workers)
+        context.rank = rank
+        context.spec = replace(context.spec, workers=workers)
         context.hub.connect(self._connection, arena)
         os.environ.update(RANK=str(rank), WORLD_SIZE=str(workers))
         self._steps.claim()
@@ -151,7 +158,8 @@ class RankProcess:
         """If this process is a rank, send its last step and how the script ended."""
         if not self.is_rank:
             return
-        context, steps = self._context, self._steps
+        context = self._context
+        steps = self._steps
         error = None if failure is None or _is_success(failure) else _report_failure(failure, context.rank)
         if error is None and self.commands and not (self._trains or context.spec.spawn):
             error = (
@@ -226,7 +234,8 @@ def _report_failure(failure: BaseException, rank: int) -> str:
         return f"exited with status {failure.code}" if isinstance(failure.code, int) else f"exited: {failure.code}"
     if isinstance(failure, KeyboardInterrupt):
         return "was interrupted"
-    frames, ours = failure.__traceback__, ("simdist.launcher.", "runpy")
+    frames = failure.__traceback__
+    ours = ("simdist.launcher.", "runpy")
     while frames and frames.tb_next and str(frames.tb_frame.f_globals.get("__name__")).startswith(ours):
         frames = frames.tb_next
     lines = "".join(traceback.format_exception(type(failure), failure, frames)).splitlines()

@@ -29,8 +29,11 @@ class RecordingGroup(dist.ProcessGroup):
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
         # The stubs lack this two-argument constructor, which is the one for Python subclasses.
         super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
-        self._context, self._communicator = context, Communicator(context, members)
-        self._name, self._description, self._store = name, description, store
+        self._context = context
+        self._communicator = Communicator(context, members)
+        self._name = name
+        self._description = description
+        self._store = store
         self._coalesced: list[Work] | None = None
 
     # -- properties that would otherwise come from a C++ backend -------------------------------------------------------
@@ -67,10 +70,12 @@ class RecordingGroup(dist.ProcessGroup):
         self._coalesced = []
 
     def _end_coalescing(self, device: Any) -> Work:
-        works, self._coalesced = self._coalesced or [], None
+        works = self._coalesced or []
+        self._coalesced = None
         return Work(self._context, [transfer for work in works for transfer in work.transfers], [])
 
-    start_coalescing, end_coalescing = _start_coalescing, _end_coalescing
+    start_coalescing = _start_coalescing
+    end_coalescing = _end_coalescing
 
     def _wrap(self, transfers: Sequence[Transfer], result: Sequence[Tensor]) -> Work:
         work = Work(self._context, transfers, result)
@@ -85,7 +90,8 @@ class RecordingGroup(dist.ProcessGroup):
         reduction: Any = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
         name = getattr(reduction, "op", reduction).name
         if name == "PREMUL_SUM":
-            name, inputs = "SUM", [x * reduction.__getstate__()[1] for x in inputs]
+            name = "SUM"
+            inputs = [x * reduction.__getstate__()[1] for x in inputs]
         return self._issue(op, inputs, outputs, reduction=name, **options)
 
     def _list_parts(self, op: str, tensors: Sequence[Any]) -> list[Tensor]:
@@ -107,13 +113,15 @@ class RecordingGroup(dist.ProcessGroup):
         return self._reduce("all_reduce", tensors, tensors, opts, parts=(numel, numel))
 
     def reduce(self, tensor: Any, opts: Any = None, op: Any = None, timeout: Any = None, *, root: int = 0) -> Work:
-        tensors, root = _as_single("reduce", tensor), _find_root(opts, root)
+        tensors = _as_single("reduce", tensor)
+        root = _find_root(opts, root)
         outputs = tensors if root == self.rank() else []
         work = self._reduce("reduce", tensors, outputs, getattr(opts, "reduceOp", op), root=root)
         return Work(self._context, work.transfers, tensors)
 
     def broadcast(self, tensor: Any, opts: Any = None, timeout: Any = None, *, root: int = 0) -> Work:
-        tensors, root = _as_single("broadcast", tensor), _find_root(opts, root)
+        tensors = _as_single("broadcast", tensor)
+        root = _find_root(opts, root)
         inputs, outputs = (tensors, []) if root == self.rank() else ([], tensors)
         return self._wrap([self._communicator.start_collective("broadcast", inputs, outputs, root)], tensors)
 
@@ -193,8 +201,10 @@ class RecordingGroup(dist.ProcessGroup):
         self.barrier().wait(timeout)
 
     # The names of torch releases before 2.13.
-    _allgather_base, allgather_into_tensor_coalesced = all_gather_single, all_gather_single_coalesced
-    _reduce_scatter_base, reduce_scatter_tensor_coalesced = reduce_scatter_single, reduce_scatter_single_coalesced
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
 
     # -- messages ------------------------------------------------------------------------------------------------------

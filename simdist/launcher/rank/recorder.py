@@ -103,7 +103,8 @@ class Recorder:
     def use(self, stream: Lane) -> Iterator[None]:
         """Make ``stream`` the current one within the block."""
         self.flush()
-        previous, self.current = self.current, stream
+        previous = self.current
+        self.current = stream
         try:
             yield
         finally:
@@ -128,7 +129,8 @@ class Recorder:
         while self.provisional:
             self.provisional.pop()()
         postponed = self._find_postponed()
-        entries, self._entries = self._entries, [entry for entry in self._entries if entry in postponed]
+        entries = self._entries
+        self._entries = [entry for entry in self._entries if entry in postponed]
         for entry in (entry for entry in entries if entry.pending):
             if isinstance(op := entry.ops[0], SendOp):
                 entry.ops = (replace(op, wait=False),)
@@ -148,14 +150,16 @@ class Recorder:
             entry.after &= postponed
         awaited = {entry.tag for entry in postponed if entry.action == "wait"}
         self._held -= self._released - awaited
-        self._released, self._host = awaited, frozenset()
+        self._released = awaited
+        self._host = frozenset()
         self.steps += 1
         return tuple(waves)
 
     def _find_postponed(self) -> set[Entry]:
         """Return the waits and callbacks of futures that nothing in this step needs, but that a later one may."""
         streams = {stream for stream in self.list_futures() if stream is not None and stream.kind == "callback"}
-        needed, postponed = {*self.main.frontier, *self._host}, set()
+        needed = {*self.main.frontier, *self._host}
+        postponed = set()
         for entry in reversed(self._entries) if streams else ():
             if entry.stream in streams and entry not in needed:
                 postponed.add(entry)

@@ -52,7 +52,8 @@ class StepTracker:
         #: For each optimizer that has updated in the latest step, the number of backward passes up to then.
         self._optimizers: dict[int, int] = {}
         #: The number of backward passes up to the last step's end, and the distinct numbers per step after the first.
-        self._earlier_backwards, self._backwards_per_step = 0, set[int]()
+        self._earlier_backwards = 0
+        self._backwards_per_step: set[int] = set()
         #: The outermost optimizer that is running, unless it is waiting for its closure.
         self._running: Optimizer | None = None
         self._update = ExitStack()
@@ -75,7 +76,8 @@ class StepTracker:
         optimizer: Any = Optimizer
         scaler: Any = torch.GradScaler
         autograd: Any = torch.autograd
-        add_hooks, run_backward = optimizer.profile_hook_step, autograd._engine_run_backward
+        add_hooks = optimizer.profile_hook_step
+        run_backward = autograd._engine_run_backward
 
         def count_backward(*args: Any, **kwargs: Any) -> Any:
             if self._context.meter.purpose == "backward":
@@ -94,7 +96,8 @@ class StepTracker:
 
         # Unlike torch's global hooks, a wrapper also learns that an update has raised.
         optimizer.profile_hook_step = staticmethod(wrap_step)
-        scaler.step, autograd._engine_run_backward = self._wrap_scaler(scaler.step), count_backward
+        scaler.step = self._wrap_scaler(scaler.step)
+        autograd._engine_run_backward = count_backward
         self._context.before_message = self._end_if_updated
         self._context.on_comm_hook = self._warmup.watch
         self._watch_forward()
@@ -111,7 +114,8 @@ class StepTracker:
             self._weights.stop()
             # Before the first such call, the update may have ended this step already.
             ended = self.steps > 0 and not (self._explicit or self._uses_modules or self._has_run_backward)
-            self._explicit, self.has_updated = True, not ended
+            self._explicit = True
+            self.has_updated = not ended
             self._advance()
 
     def end_step(self) -> None:
@@ -139,7 +143,8 @@ class StepTracker:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
         self._metrics.clear()
         self.steps += self.has_updated
-        self.has_updated, self._earlier_backwards = False, self._backwards
+        self.has_updated = False
+        self._earlier_backwards = self._backwards
 
     def list_notes(self) -> list[str]:
         """Return the reasons for which the recorded steps may not be the script's."""
@@ -177,7 +182,8 @@ class StepTracker:
         if trains and self._forward_hook is not None and self._is_owner:
             self._exit_if_stopped()
             self._forward_hook.remove()
-            self._forward_hook, self._uses_modules = None, True
+            self._forward_hook = None
+            self._uses_modules = True
             self._end_if_updated()
 
     def _take_own_update(self) -> bool:
@@ -268,7 +274,8 @@ class StepTracker:
     @contextmanager
     def _attribute_to_optimizer(self, method: str) -> Iterator[None]:
         """Attribute the computation and communication within the block to an optimizer."""
-        meter, recorder = self._context.meter, self._context.recorder
+        meter = self._context.meter
+        recorder = self._context.recorder
         recorder.flush()
         outer = meter.purpose, meter.method
         meter.purpose = "optimizer"

@@ -174,7 +174,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return min(multiples * self.rank_multiple, m, n)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
-        low_rank, max_rank = self.low_rank(shape), min(shape)
+        low_rank = self.low_rank(shape)
+        max_rank = min(shape)
         if low_rank > max_rank:
             raise InputError(
                 f"got optimizer.rank {low_rank}, but the matrix {name!r} is {shape[0]} x {shape[1]}; expected at most "
@@ -327,7 +328,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         extra_metrics = self.noted(stack, state)
-        state = await self._update_residual(stack, worker, seen, state, in_place)
+        state = await self._advance_residual(stack, worker, seen, state, in_place)
         if worker.measures:
             await record_low_rank_diagnostics(stack, worker, seen, state.buffer, extra_metrics)
 
@@ -343,7 +344,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
         return self.decayed(stack, x, lr) - size * (v @ u.mT)
 
-    async def _update_residual(
+    async def _advance_residual(
         self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, in_place: bool
     ) -> Any:
         if in_place:  # M is in the state's own buffer
@@ -370,11 +371,14 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
         """Run one power iteration on the momentum M; return U, ``M U``, its part sent in a codec, and Vbar."""
-        (m, n), low_rank, choice = stack.shape, state.basis.shape[-1], self.plan().right
+        m, n = stack.shape
+        low_rank = state.basis.shape[-1]
+        choice = self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         setting = FactorContext(choice, StackLayout(m, n, stack.count, worker))
         right = RIGHT_FACTORS[choice.right_factor]
-        cost, dtype = right.cost(stack.rows, low_rank, setting), accumulated.dtype
+        cost = right.cost(stack.rows, low_rank, setting)
+        dtype = accumulated.dtype
         matmul = self._matmul_cost(stack, state)
         if isinstance(right, ExactFactorMethod):
             await record_compute(worker, "orth", dtype, *cost)

@@ -28,7 +28,8 @@ def reshard_compression_states(
         if any(has_dims(x) and x.any() for row in select(saved, key) for fields in row for x in fields.values()):
             axis, _, name = key.partition("/")
             raise InputError(f"compression.{axis} would no longer apply to {name!r}, so its state would be lost")
-    before, pieces = old.pieces, new.pieces
+    before = old.pieces
+    pieces = new.pieces
     result: Grid = [[dict(states) for states in row] for row in initial]
     for key, fresh in initial[0][0].items():
         axis, _, name = key.partition("/")
@@ -39,10 +40,13 @@ def reshard_compression_states(
             continue
         if before[name].dim != pieces[name].dim:
             raise InputError(f"compression.{axis} has state for {name!r}, which mesh.shard_dim would split differently")
-        layouts, fields, grids = method.describe_state(axis == "shards"), flatten_fields(fresh), {}
+        layouts = method.describe_state(axis == "shards")
+        fields = flatten_fields(fresh)
+        grids = {}
         check_fields(saved[0][0][key], fields, method.name)
         for field, like in fields.items():
-            title, parts = f"the {method.name} state {field!r}", select(select(saved, key), field)
+            title = f"the {method.name} state {field!r}"
+            parts = select(select(saved, key), field)
             if not has_dims(like):
                 grids[field] = [[take_scalar(parts, title)] * new.mesh.shards] * new.mesh.replicas
             elif like.numel():
@@ -58,8 +62,10 @@ def _reshard_field(
     layout: StateLayout | None, saved: Grid, like: Any, piece: Piece, mesh: MeshShape, title: str, note: NoteFn
 ) -> Grid:
     """Reshard a tensor that may be flattened, and give the parts the shape of the initial tensor ``like``."""
-    shards, columns = len(saved[0]), prod(piece.shape[1:])
-    rows, first = -(-piece.shape[0] // shards), saved[0][0]
+    shards = len(saved[0])
+    columns = prod(piece.shape[1:])
+    rows = -(-piece.shape[0] // shards)
+    first = saved[0][0]
     layout = layout or ("rows" if (first.numel(), like.numel()) == (rows * columns, piece.size) else "shared")
     if layout == "shared" and first.shape != like.shape:
         raise InputError(f"{title} depends on the mesh, and the method's describe_state() does not list it")

@@ -70,7 +70,8 @@ def _attempt_launch(
     measured: MeasuredStep | None,
 ) -> Path:
     speed = MeasuredLaunch(settings, measured)
-    spec, losses = build_spec(settings), read_losses(settings)
+    spec = build_spec(settings)
+    losses = read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
@@ -83,7 +84,9 @@ def _attempt_launch(
         except BaseException:
             roll_back()
             raise
-        results, outcome, status = LaunchFolder(recorder, record, settings), Outcome(None), "failed"
+        results = LaunchFolder(recorder, record, settings)
+        outcome = Outcome(None)
+        status = "failed"
         try:
             with ranks:
                 for message in messages:
@@ -143,7 +146,8 @@ def _attempt_launch(
 
 def build_spec(settings: LaunchSettings) -> ScriptSpec:
     """Return what the ranks need to know of the settings."""
-    compute, script = build_compute(settings), settings.launch
+    compute = build_compute(settings)
+    script = settings.launch
     rate = compute.rates.get(("training", ""), compute.flops_per_second)
     return ScriptSpec(
         **script.model_dump(exclude={"compute", "spawn", "tokens_per_step"}),
@@ -203,7 +207,9 @@ def _hash_script(spec: ScriptSpec) -> str | None:
 
 def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
     """Return remarks on what the script did not report, and on codecs that had nothing to encode."""
-    record, rows, settings = results.record, results.recorder.steps, results.settings
+    record = results.record
+    rows = results.recorder.steps
+    settings = results.settings
     notes = [
         f"--wire {op}={codec} had no effect: {outcome.explain_unencoded(op)}"
         for op, codec in settings.launch.wire.items()

@@ -36,14 +36,18 @@ class LaunchRecord:
     def __init__(
         self, conditions: Conditions, add_row: Callable[[dict[str, Any]], None], started: float | None = None
     ) -> None:
-        workers, timeline = conditions.workers, build_timeline(conditions)
-        self._compute, self._passes = build_compute(conditions), tuple[ComputeOp, ...]()
+        workers = conditions.workers
+        timeline = build_timeline(conditions)
+        self._compute = build_compute(conditions)
+        self._passes = tuple[ComputeOp, ...]()
         check_units(self._compute.profile or {}, [""], self._compute.source)
         self.simulator = build_step_simulator(conditions, self._compute)
-        self.log, self.ledger = EventLog(workers), Ledger(conditions.mesh.shape, self.simulator.plans)
+        self.log = EventLog(workers)
+        self.ledger = Ledger(conditions.mesh.shape, self.simulator.plans)
         self.accounting = StepAccounting(self.ledger, timeline, workers, self._complete_row)
         self.step_counts = [0] * workers
-        self._replay, self._add_row = StepReplay(timeline, self.accounting, self.log), add_row
+        self._replay = StepReplay(timeline, self.accounting, self.log)
+        self._add_row = add_row
         self._structures: dict[tuple[int, int], list[int]] = {}
         #: Each rank's latest step. It is held back, because what follows the last step is counted with it.
         self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
@@ -58,17 +62,17 @@ class LaunchRecord:
 
     def add(self, record: StepRecord) -> None:
         """Take in one rank's step, and simulate all steps that are now complete."""
-        rank, key = record.rank, (record.rank if record.owner is None else record.owner, record.structure)
+        rank = record.rank
+        key = (record.rank if record.owner is None else record.owner, record.structure)
         if record.waves is not None:
             self._structures[key] = self._intern(record.waves)
             self._structure_caveats[key] = record.caveats
-        waves, metrics = self._structures[key], record.metrics
+        waves = self._structures[key]
+        metrics = record.metrics
         if not record.trains and rank in self._latest:
             earlier, earlier_metrics = self._latest.pop(rank)
-            waves, metrics = (
-                [*earlier, *self._intern(join_streams(self._look_up(earlier), self._look_up(waves)))],
-                metrics | earlier_metrics,
-            )
+            waves = [*earlier, *self._intern(join_streams(self._look_up(earlier), self._look_up(waves)))]
+            metrics = metrics | earlier_metrics
             self.caveats[rank][-1] += self._structure_caveats[key]
         else:
             self.caveats[rank].append(self._structure_caveats[key])

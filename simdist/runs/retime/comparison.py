@@ -57,7 +57,8 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
     from simdist.runs.launch.one_site import simulate_one_site
     from simdist.scenario import Scenario
 
-    alone, obstacles = {}, {}
+    alone = {}
+    obstacles = {}
     for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
         if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
             continue
@@ -132,7 +133,8 @@ def _list_own_retimings(run: Run) -> list[Retiming]:
 
 def _retime(run: Run, rates: Collection[float]) -> Run:
     known = {get_bandwidth(run.conditions), *(one.bandwidth for one in _list_own_retimings(run))}
-    missing, added = [rate for rate in rates if rate not in known], []
+    missing = [rate for rate in rates if rate not in known]
+    added = []
     if None in known or not missing:
         return run
     # The report says why a run cannot be simulated, next to its utilization.
