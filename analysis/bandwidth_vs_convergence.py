@@ -2,7 +2,7 @@
 
     python analysis/bandwidth_vs_convergence.py RUNS... [--out DIR] [--target LOSS] [--verbose]
 
-RUNS are run or sweep folders with retimings (`simdist retime RUN --over network.bandwidth=...`).
+RUNS are run or sweep folders with retimings (`simdist retime RUN network.bandwidth=...`).
 """
 
 from __future__ import annotations

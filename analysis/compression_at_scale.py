@@ -85,7 +85,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     found = curves(find_runs(given.plans))
     if not any(times for by_size in found.values() for times in by_size.values()):
-        parser.error("these plans have no retimings: simdist retime PLAN --over network.bandwidth=...")
+        parser.error("these plans have no retimings: simdist retime PLAN network.bandwidth=...")
     stem = given.out / "step_time_vs_bandwidth"
     save_figure(figure_of(found), stem)
     rows = [

@@ -10,6 +10,8 @@ _NAMES = {
         "FullGradientAggregator",
         "Compression",
         "ErrorFeedback",
+        "Grouped",
+        "TouchedRows",
         "ReductionContext",
         "Members",
         "SignFlip",

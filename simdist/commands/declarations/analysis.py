@@ -72,8 +72,9 @@ def retime(
 def plan(
     model: Annotated[
         str,
-        typer.Argument(metavar="MODEL", help="Preset, Hugging Face model, scenario or FILE.py:FN."),
+        typer.Argument(metavar="MODEL", help="Preset, HF model, FILE.py:FN, scenario [--model X]."),
     ],
+    other_model: Annotated[str | None, typer.Option("--model", metavar="NAME", hidden=True)] = None,
     sites: Annotated[
         int | None, typer.Option("--sites", metavar="N", help="One replica each, on --gpus-per-site N (8) GPUs.")
     ] = None,
@@ -139,6 +140,8 @@ def plan(
     step = parse_measured_step(measured, parse_set(measured_on or []))
     specs = parse_sites(sites, gpus_per_site, link, site, cluster).specs
     changes = prepend_network(network, changes, over)
+    if other_model is not None:
+        changes += [f"workload={json.dumps(other_model, ensure_ascii=False)}"]
     layout = SiteLayout(sites, gpus_per_site, link, specs)
     curve = {
         "file": losses,

@@ -54,7 +54,8 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
 
 def list_custom_methods(scenario: Scenario) -> list[str]:
     """Return the names of the user's own schedule, optimizer and compressor classes in a scenario."""
-    parts = scenario.schedule, scenario.optimizer.unwrap(), scenario.compression.replicas, scenario.compression.shards
+    compressors = [part for _, method in scenario.compression if method for part in method._list_parts()]
+    parts = scenario.schedule, scenario.optimizer.unwrap(), *compressors
     return [type(part).__name__ for part in parts if part and not type(part).__module__.startswith("simdist.")]
 
 
