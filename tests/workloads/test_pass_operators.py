@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from simdist.pass_operators import count_attended_keys
+from simdist.pass_operators import PassOperators, count_attended_keys
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.workload import ParamSpec
 
@@ -65,7 +65,7 @@ def test_a_linear_layer_has_its_closed_form(frozen, products):
     segment = measure(lambda: nn.Linear(WIDTH, 3 * WIDTH).requires_grad_(not frozen), "cpu")
     tokens = BATCH * LENGTH
     operands = tokens * 4 * WIDTH + 3 * WIDTH**2
-    assert segment.forward_operators == (0, 0, operands, tokens * 3 * WIDTH, 3 * WIDTH**2, 1)
+    assert segment.forward_operators == PassOperators(0, 0, operands, tokens * 3 * WIDTH, 3 * WIDTH**2, 1)
     assert segment.backward_operators == (
         0,
         0,
