@@ -3,6 +3,10 @@
 A *feature* is something that a scenario asks for. A schedule provides features through its class flags, and gives its
 own reasons against others in ``Schedule.conflicts``. ``scenario`` is a :class:`simdist.scenario.scenario.Scenario`,
 whose module imports this one.
+
+Flags, and pairs of features that exclude each other, are checked at validation. Conflicts and whatever depends on the
+model are checked in ``build_job``, for runs and plans alike, so that a base scenario can leave its mesh to a sweep.
+Components check their own ranges and the model's shapes.
 """
 
 from __future__ import annotations

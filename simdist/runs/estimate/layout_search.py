@@ -2,6 +2,9 @@
 
 The search varies the tensor and expert sizes within a server, and on each such mesh the layouts of
 :mod:`simdist.runs.estimate.pass_layouts`. Replicas and stages stay, because they decide what crosses the slow links.
+
+The search skips layouts that compute and send more than one that fits, and stops at the first tensor or expert size, or
+larger micro-batch of a pipeline, without gain.
 """
 
 from __future__ import annotations

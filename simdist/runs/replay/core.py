@@ -1,4 +1,19 @@
-"""The entry point of every replay."""
+"""The entry point of every replay.
+
+Plans and bandwidth searches take these shortcuts, whose modules are listed in docs/architecture.md:
+
+- One block stands for the others in the dry run, if their parameters have the same shapes. A user's compressor runs on
+  every block.
+- Three micro-batches stand for five or more, if all but the first are equal, and all workers start and end the second
+  together. This excludes steps with a non-blocking transfer, ``compute.profile``, batch shares and varying links.
+- A part of a step, such as the forward pass, is reused for other steps, methods and link rates, if its tasks, its start
+  time and the rates of its own links are equal. This excludes stragglers and varying links.
+- One worker stands for those with equivalent programs, speeds and routes. This too excludes stragglers and varying
+  links.
+- Two periods stand for a pipeline's steady phase, if all events and pending messages repeat. GPipe and gloo rarely
+  allow it.
+- Points of a curve or search over bandwidths are interpolated if their neighbors lie on one line in 1 / bandwidth.
+"""
 
 from __future__ import annotations
 
