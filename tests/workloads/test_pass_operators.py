@@ -66,7 +66,7 @@ def test_a_linear_layer_has_its_closed_form(frozen, products):
     tokens = BATCH * LENGTH
     operands = tokens * 4 * WIDTH + 3 * WIDTH**2
     assert segment.forward_operators == PassOperators(0, 0, operands, tokens * 3 * WIDTH, 3 * WIDTH**2, 1)
-    assert segment.backward_operators == (
+    assert segment.backward_operators == PassOperators(
         0,
         0,
         products * operands,
