@@ -56,12 +56,14 @@ def _choose_share(scenario: Scenario, job: Job, method: TouchedRows, param: Para
         return 1.0, ", because privacy, an attack or compression.shards can fill every row"
     # Several heads inside blocks are routers.
     if not has_own_head and len(heads) != 1 and not any(unit.root for unit, _ in heads):
-        return 1.0, ", because a tied head touches every row; try powersgd or a codec for it"
+        return 1.0, ", because tied heads and position tables touch all; try powersgd or a codec for it"
     if method.expected_share is not None:
         return method.expected_share, " (expected_share)"
-    if not has_own_head or task.unit not in ("tokens", "bytes"):
+    # The task of a Hugging Face model counts sequences.
+    length = 1 if task.unit in ("tokens", "bytes") else getattr(scenario.workload, "context", None)
+    if not has_own_head or not isinstance(length, int):
         return 1.0, ", because it is not known to hold a vocabulary; set expected_share"
     micro_batches = 1 if job.sync_every and not job.defers_replica_sync else job.accumulate
-    tokens = task.samples_per_step * job.mesh.workers * micro_batches
+    tokens = task.samples_per_step * length * job.mesh.workers * micro_batches
     reason = f", evenly over the shards (Zipf's law for {tokens:,} tokens; set expected_share to your own)"
     return estimate_touched_share(shape[0], tokens), reason
