@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.checkpoint_manifests import MIGRATION_FILE, OLD_FORMATS, read_original_scenario
 from simdist.compat.record_runs import LABELS_NOTE, adopt_weighting, keeps_equal_weights, matches_old_records_hash
-from simdist.compat.scenario_comparison import _adopt, add_recent_keys, align_scenario
+from simdist.compat.scenario_comparison import _adopt, add_recent_keys, adopt_software, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.compat.transformers_runs import find_model_overrides, pin_model, unpin_model
 from simdist.files.folder_format import read_json_or_empty
@@ -88,7 +88,8 @@ def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> d
     """Upgrade a checkpoint's config for comparison with ``current``, from which it takes keys added since then."""
     saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
     if checkpoint.format not in OLD_FORMATS:
-        return adopt_weighting(checkpoint.folder.parent.parent, add_recent_keys(saved), current)
+        upgraded = adopt_software(add_recent_keys(saved), current)
+        return adopt_weighting(checkpoint.folder.parent.parent, upgraded, current)
     # These keys can change on resume, so their current values say nothing about the completed steps.
     return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
 

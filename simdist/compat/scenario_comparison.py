@@ -157,9 +157,14 @@ def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], default
     """
     aligned = upgrade_scenario(saved)
     _adopt(aligned, saved, others, defaults=defaults)
-    if others and _ignores_software(aligned) and _ignores_software(others[0]):
-        aligned["compute"]["software"] = others[0]["compute"].get("software")
-    return aligned
+    return adopt_software(aligned, others[0]) if others else aligned
+
+
+def adopt_software(upgraded: dict[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
+    """Give ``upgraded`` the ``compute.software`` of ``current`` if neither's device uses it, and return it."""
+    if _ignores_software(upgraded) and _ignores_software(current):
+        upgraded["compute"]["software"] = current["compute"].get("software")
+    return upgraded
 
 
 def align_conditions(conditions: Mapping[str, Any], saved: Mapping[str, Any], run: Mapping[str, Any]) -> dict[str, Any]:
