@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import inspect
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -202,5 +203,6 @@ def _format_with_unit(metadata: list[Any], value: Any) -> Any:
     for marker, write, read in _UNIT_FORMATS:
         if isinstance(value, float) and marker in metadata:
             text = write(value)
-            return text if read(text) == value else value
+            with suppress(ValueError):  # rounding can take the text beyond the allowed range
+                return text if read(text) == value else value
     return value

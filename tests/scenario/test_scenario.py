@@ -255,3 +255,9 @@ def test_functions_of_simdist_are_none_of_the_files_own(tmp_path: Path) -> None:
         "from simdist import Scenario, study, sweep\nfrom tests.api.small import scenario\n"
     )
     assert isinstance(load(str(tmp_path / "mine.py"), prefer="sweep"), Scenario)
+
+
+def test_a_time_whose_text_rounds_beyond_the_limit_is_saved_as_a_number() -> None:
+    required = {"workload": "teacher", "optimizer": {"name": "sgd", "lr": 0.1}, "steps": 1}
+    scenario = Scenario.from_dict({**required, "network": {"latency": 1e15}})
+    assert Scenario.from_dict(scenario.to_dict()) == scenario
