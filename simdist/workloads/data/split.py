@@ -46,6 +46,8 @@ def split_indices(
     size = min(most, held_out)
     batches = min(validation_batches, held_out // size)
     training = order[held_out:] if held_out < count else order
+    if not batches:
+        return training, []
     return training, list(order[: min(held_out, validation_batches * most)].tensor_split(batches))
 
 
