@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from simdist.aggregation import TouchedRows
+from simdist import aggregation
 
 if TYPE_CHECKING:
     from simdist.scenario.scenario import Scenario
@@ -38,14 +38,14 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
     shares = {}
     notes = []
     for param in (param for unit in job.task.units for param in unit.params if param.moves):
-        if isinstance(method := chosen._select("replicas", param.name, param.role), TouchedRows):
+        if isinstance(method := chosen._select("replicas", param.name, param.role), aggregation.TouchedRows):
             shares[param.name], reason = _choose_share(scenario, job, method, param)
             share = f"{100 * shares[param.name]:g}%"
             notes.append(f"{method.name}: this plan assumes that {share} of the rows of {param.name} are sent{reason}")
     return replace(job, compressions=replace(job.compressions, _row_shares=shares)), notes
 
 
-def _choose_share(scenario: Scenario, job: Job, method: TouchedRows, param: ParamSpec) -> tuple[float, str]:
+def _choose_share(scenario: Scenario, job: Job, method: aggregation.TouchedRows, param: ParamSpec) -> tuple[float, str]:
     task = job.task
     heads = [(unit, other) for unit in task.units for other in unit.params if other.role == "head"]
     shape = param._placement.join_slices(param.shape)

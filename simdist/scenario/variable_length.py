@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from simdist.aggregation import Aggregation, TouchedRows
+from simdist import aggregation
+from simdist.aggregation import Aggregation
 from simdist.codecs import VariableLengthCodec
 from simdist.codecs.config import get_cached_codec, iter_codec_settings
 from simdist.errors import InputError
@@ -37,7 +38,8 @@ def has_unequal_payloads(scenario: Any) -> bool:
 
 def _sends_touched_rows(scenario: Any) -> bool:
     method = scenario.compression.replicas or getattr(scenario.schedule, "compression", None)
-    return isinstance(method, Aggregation) and any(isinstance(part, TouchedRows) for part in method._list_parts())
+    parts = method._list_parts() if isinstance(method, Aggregation) else []
+    return any(isinstance(part, aggregation.TouchedRows) for part in parts)
 
 
 def review_expected_ratios(scenario: Any) -> list[str]:

@@ -74,7 +74,7 @@ def test_bytes_between_replicas_do_not_depend_on_the_layout(candidate, shards, e
             scenario, {"schedule.every": 1, "schedule.delay": 0} if hasattr(scenario.schedule, "delay") else {}
         )
         scenario = override(scenario, {"schedule.every": 1} if scenario.schedule.differs else {})
-        if mesh["shards"] * mesh["tensor"] == 1 and hasattr(scenario.optimizer, "form"):
+        if mesh["shards"] * mesh["tensor"] == 1 and scenario.optimizer.name == "muon":
             scenario = override(scenario, {"optimizer.form": "replicated"})
         return scenario.workers * sum(size for (_, axis), size in plan(scenario).sent.items() if axis == "replicas")
 

@@ -86,7 +86,8 @@ def test_a_site_that_is_too_small_is_reported_and_does_not_win(tmp_path, capsys)
     memory = int(simdist.plan(build_scenario(sharded)).memory.reserved()) + 1
     scenario = build_scenario(sharded | {"compute.memory": memory})
     rows = compare_command({"model": scenario}, None, None, tmp_path, None, given=["mesh.tensor", "wire"])["methods"]
-    assert [(row["workers"], row["break_even_token_factor"]) for row in rows] == [(4, None), (2, None)]
+    assert [(row["workers"], row["break_even_token_factor"]) for row in rows] == [(4, None), (4, None), (2, None)]
+    assert {row["method"] for row in rows[:2]} == {"AdamW", "AdamW, bf16 gradients"}
     assert "does not fit one site" in capsys.readouterr().out
 
 

@@ -32,7 +32,7 @@ SCENARIO: dict[str, Any] = {
     "name": "mine",
     "steps": 3,
     "workload": {"name": "teacher", "rows": 6, "columns": 5},
-    "mesh": {"shards": 2},
+    "mesh": {"replicas": 2},
     "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2},
     "diagnostics": {"every": 1},
 }
