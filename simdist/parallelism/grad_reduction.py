@@ -132,17 +132,32 @@ class Reduction:
 
     def pack(self, gradients: Gradients, worker: Worker, dtype: torch.dtype | None) -> dict[Any, Any]:
         """Pack the gradients into flat buffers of ``dtype``, as deferred values for :meth:`over_shards`."""
-        buffers = {}
+        uses: dict[tuple[Piece, ...], UsageHint] = {}
         for unit in self.layout.units:
             on_wire = worker.labelled("grad_reduce", unit.name, "grads")
-            for buffer in unit.buffers:
-                use = self.use_of(buffer, on_wire)
-                key = buffer[0].name
-                pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=dtype)
-                if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
-                    pack = partial(self.layout.pack_into, buffer, out=total, add=True)
-                buffers[buffer] = worker.ops.start_reduction(gradients.packed(pack, use), use, key, owned=True)
+            uses |= {buffer: self.use_of(buffer, on_wire) for buffer in unit.buffers}
+        keeps_all = self._should_keep_all(uses)
+        buffers = {}
+        for buffer, use in uses.items():
+            key = buffer[0].name
+            pack = partial(share_between_blocks(worker, self.layout.pack), buffer, dtype=dtype)
+            if self.layout.is_large(buffer) and (total := worker.ops.find_partial_sum(use, key)) is not None:
+                pack = partial(self.layout.pack_into, buffer, out=total, add=True)
+            packed = gradients.packed(pack, "own" if keeps_all else use)
+            buffers[buffer] = worker.ops.start_reduction(packed, use, key, owned=True)
         return buffers
+
+    def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
+        """Return whether a vectorized engine should keep each worker's gradients of the summed buffers too.
+
+        A compressor reads its gradients before any sum is requested, so the sums would take a second backward pass.
+        Avoiding that is worth up to twice the memory.
+        """
+        if self.chosen.replicas is None and self.chosen.shards is None:
+            return False
+        sizes = {buffer: sum(piece.size for piece in buffer) for buffer in uses}
+        kept = sum(size for buffer, size in sizes.items() if uses[buffer] == "own")
+        return 2 * kept >= sum(sizes.values())
 
     async def over_shards(
         self, buffer: tuple[Piece, ...], packed: Any, memories: CompressionStates, worker: Worker, step: int

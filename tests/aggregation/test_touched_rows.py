@@ -7,6 +7,7 @@ import torch
 
 import simdist
 from simdist.aggregation import TouchedRows
+from simdist.engines.cohort.deferred_gradients import DeferredGradients
 from simdist.scenario.row_shares import estimate_touched_share
 from tests.aggregation.harness import DDP, feed, random_gradient
 from tests.runs.recipes import make_scenario
@@ -51,3 +52,12 @@ def test_plan_sends_the_share_that_it_states(settings, share):
     plan = simdist.plan(make_scenario({"compression.replicas": "touched_rows", **settings}))
     assert any(f" {100 * share:g}% of the rows of embed.weight" in note for note in plan.notes)
     assert dense.times[0].sent - plan.times[0].sent == 2 * ((256 - ceil(share * 256)) * 16 * 4 - 256 // 8)
+
+
+def test_stacked_engine_takes_one_pass_for_compressed_and_summed_buffers(tmp_path, monkeypatch):
+    passes = []
+    original = DeferredGradients._pass_over
+    monkeypatch.setattr(DeferredGradients, "_pass_over", lambda *args: passes.append(original(*args)))
+    scenario = make_scenario({"compression.replicas": "touched_rows", "engine.name": "stacked"})
+    simdist.run(scenario, tmp_path, progress=False)
+    assert len(passes) == scenario.steps
