@@ -20,6 +20,7 @@ from simdist.errors import InputError, RunError
 from simdist.files.folder_format import FORMAT_VERSION
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.results import live_status
+from simdist.results.io.arrow_arrays import to_arrow_table
 from simdist.results.io.atomic import atomic_file_set, write_text_atomically
 from simdist.results.io.environment import describe_machine, record_nodes
 from simdist.results.io.schemas import Column, MeshChange, hash_scenario, parse_stored_yaml
@@ -232,14 +233,15 @@ def write_steps(path: Path, rows: list[dict[str, Any]]) -> None:
     """Write ``steps.parquet``, with user-added columns last."""
     added = dict.fromkeys(name for row in rows for name in row if name not in _BUILTIN_COLUMNS)
     schema = pa.schema([*STEPS_SCHEMA, *((name, pa.float64()) for name in added)])
-    pq.write_table(pa.Table.from_pylist(rows, schema=schema), path)
+    columns = {name: [row.get(name) for row in rows] for name in schema.names}
+    pq.write_table(to_arrow_table(columns, schema), path)
 
 
 def write_diagnostics(path: Path, rows: list[dict[str, Any]]) -> None:
     """Write ``diagnostics.parquet`` with the union of all rows' columns."""
     columns = dict.fromkeys(name for row in rows for name in row)
-    table = {name: [row.get(name) for row in rows] for name in columns} or {"step": []}
-    pq.write_table(pa.table(table), path)
+    table = {name: [row.get(name) for row in rows] for name in columns}
+    pq.write_table(pa.table(table) if table else pa.Table.from_arrays([pa.nulls(0)], names=["step"]), path)
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
@@ -257,7 +259,7 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
 
 def write_ledger(path: Path, ledger: Ledger) -> None:
     """Write the log of all transfers to ``ledger.parquet``."""
-    pq.write_table(pa.table(ledger.columns(), schema=LEDGER_SCHEMA), path)
+    pq.write_table(to_arrow_table(ledger.columns(), LEDGER_SCHEMA), path)
 
 
 def mean_times(columns: Mapping[str, Sequence[float | None]]) -> dict[str, float | None]:
