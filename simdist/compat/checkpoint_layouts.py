@@ -12,7 +12,7 @@ from torch import nn
 
 from simdist.optimizers.param_groups import Assignment, _assignment
 from simdist.workloads.module_adapter.layout import stored_shape, unit_names, unit_of
-from simdist.workloads.user_module import ModuleTask
+from simdist.workloads.module_adapter.module_task import ModuleTask
 from simdist.workloads.workload import ParamSpec, Role
 
 if TYPE_CHECKING:

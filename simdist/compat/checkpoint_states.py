@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from simdist import aggregation
-from simdist.compat.checkpoint_layouts import list_saved_stacks
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states
 from simdist.errors import InputError
@@ -59,7 +58,10 @@ class _StateMigration:
     """
 
     def __init__(self, checkpoint: Checkpoint, job: Job) -> None:
-        self._folder, self._job = checkpoint.folder, job
+        from simdist.compat.checkpoint_layouts import list_saved_stacks  # only old checkpoints need the module adapter
+
+        self._folder = checkpoint.folder
+        self._job = job
         self._saved = list_saved_stacks(checkpoint, job)
         self._source = {name: index for index, stack in enumerate(self._saved) for name in stack.parameters}
         self._layout = job.layout()

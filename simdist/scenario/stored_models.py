@@ -8,6 +8,7 @@ is not a setting: ``scenario.yaml`` and comparisons omit it, and a change of the
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -72,10 +73,12 @@ def keep_attached_config(original: BaseModel, changed: S) -> S:
 
 
 def _get_workload(scenario: BaseModel) -> Transformers | None:
-    if (workload := getattr(scenario, "workload", None)) is None:  # the settings of a launch or a retiming
+    # A scenario with this workload has imported its module, which would slow the start of all others.
+    if "simdist.workloads.transformers" not in sys.modules:
         return None
-    from simdist.workloads.transformers import Transformers  # imports torch, which retiming does without
+    from simdist.workloads.transformers import Transformers
 
+    workload = getattr(scenario, "workload", None)  # the settings of a launch or a retiming have none
     return workload if isinstance(workload, Transformers) else None
 
 

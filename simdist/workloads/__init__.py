@@ -1,14 +1,19 @@
 """Workloads: models with their data and loss, registered by name."""
 
-from simdist.workloads.byte_gpt import ByteGPT
-from simdist.workloads.decoder import Decoder
-from simdist.workloads.digits import Digits
-from simdist.workloads.lora import LoRA
+from typing import TYPE_CHECKING
+
+from simdist.lazy_exports import export_lazily
 from simdist.workloads.partition import Partition
-from simdist.workloads.synthetic_regression import Teacher
-from simdist.workloads.transformers import Transformers
-from simdist.workloads.user_module import ModuleWorkload
 from simdist.workloads.workload import ParamSpec, Role, Task, Unit, Workload, workloads
+
+if TYPE_CHECKING:
+    from simdist.workloads.byte_gpt import ByteGPT
+    from simdist.workloads.decoder import Decoder
+    from simdist.workloads.digits import Digits
+    from simdist.workloads.lora import LoRA
+    from simdist.workloads.synthetic_regression import Teacher
+    from simdist.workloads.transformers import Transformers
+    from simdist.workloads.user_module import ModuleWorkload
 
 __all__ = [
     "ByteGPT",
@@ -26,3 +31,15 @@ __all__ = [
     "Workload",
     "workloads",
 ]
+
+_WORKLOADS = {
+    "byte_gpt": "simdist.workloads.byte_gpt:ByteGPT",
+    "decoder": "simdist.workloads.decoder:Decoder",
+    "digits": "simdist.workloads.digits:Digits",
+    "teacher": "simdist.workloads.synthetic_regression:Teacher",
+    "transformers": "simdist.workloads.transformers:Transformers",
+    "module": "simdist.workloads.user_module:ModuleWorkload",
+}
+
+workloads._declare(_WORKLOADS)
+export_lazily(__name__, [*_WORKLOADS.values(), "simdist.workloads.lora:LoRA"])

@@ -169,7 +169,6 @@ class ModuleWorkload(Workload):
             return self._build_task(loan, seed, dtype, device)
 
     def _list_functions(self) -> dict[str, str]:
-        """Return the import paths of the functions that determine the loss of a batch, by their settings."""
         return {"model": self.model} if self.loss is None else {"model": self.model, "loss": self.loss}
 
     def _build_task(self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:

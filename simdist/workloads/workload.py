@@ -379,6 +379,10 @@ class Workload(Settings, ABC):
     #: Whether runs save the final model unless ``checkpoint.save_model`` is set.
     saves_model: ClassVar[bool] = False
 
+    def _list_functions(self) -> dict[str, str]:
+        """Return the import paths of the user's functions that determine the loss of a batch, by their settings."""
+        return {}
+
     def size(self) -> Size:
         """Estimate the model's size, so that an oversized model can be rejected before it is built."""
         return Size()

@@ -12,14 +12,18 @@ from pathlib import Path
 import pytest
 
 from simdist.aggregation import compressions
+from simdist.codecs import codecs
+from simdist.network import topologies
 from simdist.optimizers import optimizers
 from simdist.registry import get_import_path
 from simdist.schedules import schedules
+from simdist.workloads import workloads
 
-#: libraries that a one-step run on one machine has no use for; pandas is loaded by pyarrow wherever it is installed
+#: libraries that a one-step run on one machine has no use for
 HEAVY = {
     "ray",  # other engines
     "matplotlib",
+    "pandas",
     "PIL",
     "scipy",
     "fsspec",  # results elsewhere
@@ -78,13 +82,17 @@ def test_short_commands_import_no_heavy_library(folder: Path) -> None:
     methods = [pair for registry in (optimizers, schedules, compressions) for pair in registry.items()]
     imported = {name for name, method in methods if method.__module__ in every}
     assert imported == {"adamw", "sgd", "every_step", "median", "trimmed_mean", "mean_around_median"}
+    assert {name for name, workload in workloads.items() if workload.__module__ in every} == {"teacher"}
+    assert {name for name, codec in codecs.items() if codec.__module__ in every} == {"fp32", "bf16", "fp16", "fp64"}
     every = loaded(retime, ("report", run), ("compare", run, run), ("list",), ("list", "muon"))
     assert "torch" not in every, "these train nothing"
     every = loaded(retime)
     assert not every & {"pandas", "pyarrow.compute"}
 
 
-@pytest.mark.parametrize("registry", [optimizers, schedules, compressions], ids=lambda registry: registry.kind)
+@pytest.mark.parametrize(
+    "registry", [optimizers, schedules, compressions, codecs, topologies, workloads], ids=lambda registry: registry.kind
+)
 def test_every_method_module_is_listed_in_its_package(registry):
     name = next(iter(registry._declared.values())).split(".")[1]
     package = importlib.import_module(f"simdist.{name}")

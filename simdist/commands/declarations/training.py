@@ -37,6 +37,7 @@ from simdist.commands.options import (
 )
 from simdist.commands.output import handle_output
 from simdist.errors import InputError
+from simdist.machine.gc_control import freeze_imports
 from simdist.machine.terminal import print_notice
 
 if TYPE_CHECKING:
@@ -66,10 +67,11 @@ def demo(
     writes a report to runs/bandwidth_vs_convergence. Finished runs are reused.
     """
     _preload_ray_workers(["engine.name=ray", *(changes or [])], engine, ray_address, parallel)
-    from simdist.commands.init_command import find_examples
-    from simdist.commands.sweep_command import sweep_command
-    from simdist.registry import load_file
-    from simdist.scenario.loading import load_sweep
+    with freeze_imports():
+        from simdist.commands.init_command import find_examples
+        from simdist.commands.sweep_command import sweep_command
+        from simdist.registry import load_file
+        from simdist.scenario.loading import load_sweep
 
     file = find_examples() / "bandwidth_vs_convergence.py"
     script = load_file(file)
@@ -112,9 +114,13 @@ def run(
     The folder of a launched script repeats that launch.
     """
     _preload_ray_workers(changes, engine, ray_address)
-    from simdist.runs.retime.grids import check_retiming, count_networks
-    from simdist.scenario.launch_loading import load_launch
-    from simdist.scenario.loading import load_scenario, parse_over, parse_set
+    with freeze_imports():
+        from simdist.results.io.staging import open_output
+        from simdist.runs import runner
+        from simdist.runs.callbacks import RunCallbacks
+        from simdist.runs.retime.grids import check_retiming, count_networks
+        from simdist.scenario.launch_loading import load_launch
+        from simdist.scenario.loading import load_scenario, parse_over, parse_set
 
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = collect_overrides(prepend_network(network, changes), engine)
@@ -132,10 +138,6 @@ def run(
         check_retiming(resolved, networks)
         if ray_address is not None and (name := resolved.engine.name) != "ray":
             raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")
-        from simdist.results.io.staging import open_output
-        from simdist.runs import runner
-        from simdist.runs.callbacks import RunCallbacks
-
         with open_output(out, "run", print_notice) as place:
             folder = runner.run(
                 resolved,
@@ -223,15 +225,15 @@ def sweep(
     Finished runs are skipped, so rerunning the command resumes the sweep.
     """
     _preload_ray_workers(changes, engine, ray_address, parallel)
-    from simdist.scenario.loading import load_sweep, parse_over, parse_set
+    with freeze_imports():
+        from simdist.commands.sweep_command import sweep_command
+        from simdist.scenario.loading import load_sweep, parse_over, parse_set
 
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = collect_overrides(prepend_network(network, changes, over), engine)
     networks = parse_over(retime or [], "--retime")
     with _open_source(scenario, [parse_set(overrides), parse_over(over or []), networks, track], trust):
         resolved = load_sweep(scenario, overrides, over or [], placement.place_sweep)
-        from simdist.commands.sweep_command import sweep_command
-
         return sweep_command(
             resolved,
             out,

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.errors import InputError
 from simdist.runs.resume_validation import check_timing_keys
-from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.overrides import S
 
@@ -40,6 +39,8 @@ def check_retiming(scenario: Scenario, retime: Mapping[str, list[Any]]) -> None:
 
 def retime_trained(runs: Mapping[Path, Scenario], retime: Mapping[str, list[Any]]) -> list[str]:
     """Retime each run folder whose scenario allows it, and return the notes."""
+    from simdist.runs.retime.runner import retime_run  # every run imports this module, and few are retimed
+
     notes: list[str] = []
     for folder, scenario in runs.items():
         schedule = scenario.schedule
