@@ -1,7 +1,8 @@
-"""Device-independent descriptions of compute work: operation classes, dtypes and costs."""
+"""Device-independent descriptions of compute work: operation classes, dtypes, costs and the operators of a pass."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
@@ -15,6 +16,13 @@ MatmulDtype: TypeAlias = Literal["", "float8", "float16", "bfloat16", "tf32", "f
 
 OP_CLASSES: tuple[OpClass, ...] = get_args(OpClass)
 MATMUL_DTYPES: tuple[MatmulDtype, ...] = get_args(MatmulDtype)
+#: Fused attention kernels work on blocks of this many queries and keys, and skip those that are entirely masked.
+ATTENTION_BLOCK = 128
+#: The backward pass of fused attention has four matmuls for the forward pass's two, and recomputes the scores.
+ATTENTION_BACKWARD = 2.5
+#: Elementwise operators read their saved inputs as well as the gradient, so they move about twice as much in backward.
+ELEMENTWISE_BACKWARD = 2.0
+_LAUNCH_PARTS = ("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls")
 
 
 def to_matmul_dtype(dtype: object) -> MatmulDtype:
@@ -93,3 +101,112 @@ class RecomputeFractions(NamedTuple):
 
 #: Default for a unit of which only the FLOP count is known: checkpointing recomputes the whole forward pass.
 FULL_RECOMPUTE = RecomputeFractions()
+
+
+class PassOperators(NamedTuple):
+    """Totals over the operators of a pass. They depend on neither the device nor the dtype.
+
+    Elementwise operators are not listed, because their number depends on the kernels that a device selects. They work
+    on the results of matmuls and attention, so their memory traffic is estimated from the size of those.
+
+    Attributes:
+        attention_flops: The part of the pass's FLOPs that is fused attention, in which masked scores count.
+        attention_executed: The FLOPs that those kernels execute: without masked blocks, and with recomputed scores.
+        operands: Elements that matmuls and attention read and write.
+        activations: Elements of their results in forward, and ``ELEMENTWISE_BACKWARD`` times as many in backward.
+        weights: Elements of the weights and weight gradients.
+        calls: Number of matmuls and attention kernels.
+        tuned_attention: The part of ``attention_executed`` in kernels for the GPU's architecture, such as those of
+            FlashAttention 3. Only a launch knows this and the following parts.
+        compiled_attention: The part of the other attention that is under ``torch.compile``.
+        compiled_activations: The part of ``activations`` that is under ``torch.compile``.
+        compiled_calls: The same for ``calls``.
+    """
+
+    attention_flops: float = 0.0
+    attention_executed: float = 0.0
+    operands: float = 0.0
+    activations: float = 0.0
+    weights: float = 0.0
+    calls: float = 0.0
+    tuned_attention: float = 0.0
+    compiled_attention: float = 0.0
+    compiled_activations: float = 0.0
+    compiled_calls: float = 0.0
+
+    def mark_compiled(self) -> PassOperators:
+        """Return the same operators under ``torch.compile``."""
+        return self._replace(
+            compiled_attention=self.attention_executed - self.tuned_attention,
+            compiled_activations=self.activations,
+            compiled_calls=self.calls,
+        )
+
+    def serialize(self) -> dict[str, float]:
+        """Return the totals by name, without the parts that only a launch knows if they are zero."""
+        return {name: total for name, total in self._asdict().items() if total or name not in _LAUNCH_PARTS}
+
+    def scale(self, factor: float) -> PassOperators:
+        """Return the operators of ``factor`` such passes."""
+        return PassOperators(*(factor * total for total in self))
+
+    def resize_batch(self, factor: float) -> PassOperators:
+        """Return the operators for a batch that is ``factor`` times as large."""
+        operands = factor * max(self.operands - self.weights, 0.0) + min(self.operands, self.weights)
+        return self.scale(factor)._replace(operands=operands, weights=self.weights, calls=self.calls)
+
+
+def add_operators(parts: Iterable[PassOperators | None]) -> PassOperators | None:
+    """Return the sum of the parts that are known, or None if none is."""
+    known = [part for part in parts if part is not None]
+    return PassOperators(*map(sum, zip(*known, strict=True))) if known else None
+
+
+def derive_backward(
+    forward: PassOperators, forward_flops: float, backward_flops: float, attention_ratio: float = 2.0
+) -> PassOperators:
+    """Return the operators of the backward pass that belongs to ``forward``.
+
+    The gradients of a matmul are matmuls on operands of the same shapes, of which frozen weights need only one.
+
+    Args:
+        attention_ratio: The FLOPs of attention in ``backward_flops``, relative to those in the forward pass.
+    """
+    if not backward_flops:
+        return PassOperators()
+    attention = min(attention_ratio * forward.attention_flops, backward_flops)
+    executed = ATTENTION_BACKWARD * forward.attention_executed
+    matmul_flops = forward_flops - forward.attention_flops
+    ratio = (backward_flops - attention) / matmul_flops if matmul_flops > 0 else attention_ratio
+    activations = ELEMENTWISE_BACKWARD * forward.activations
+    return forward.scale(ratio)._replace(
+        attention_flops=attention, attention_executed=executed, activations=activations
+    )
+
+
+def derive_recomputation(forward: PassOperators, forward_flops: float, flops: float, attention: bool) -> PassOperators:
+    """Return the operators that activation checkpointing repeats, given their FLOPs and whether attention is one."""
+    if not attention:
+        forward_flops -= forward.attention_flops
+        forward = forward._replace(attention_flops=0.0, attention_executed=0.0)
+    matmul_flops = forward_flops - forward.attention_flops
+    share = max(flops - forward.attention_flops, 0.0) / matmul_flops if matmul_flops > 0 else 0.0
+    # Elementwise operators are repeated in any case, and take as long to launch.
+    return forward._replace(operands=share * forward.operands, weights=share * forward.weights)
+
+
+def count_attended_keys(length: int, window: int | None = None, causal: bool = True) -> float:
+    """Return the mean number of keys per query in the blocks that a mask keeps, for self-attention.
+
+    Args:
+        length: The number of queries and keys.
+        window: The most keys that one query attends to, or None for all.
+
+    >>> count_attended_keys(4096), count_attended_keys(4096, causal=False), count_attended_keys(64)
+    (2112.0, 4096.0, 64.0)
+    """
+    blocks = -(-length // ATTENTION_BLOCK)
+    # A window that does not begin at a block's edge reaches into one more block.
+    widest = blocks if window is None else min(blocks, -(-(window - 1) // ATTENTION_BLOCK) + 1)
+    kept = widest - widest * (widest - 1) / (2 * blocks) if causal else widest
+    return length * kept / blocks

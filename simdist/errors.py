@@ -1,9 +1,11 @@
-"""User-facing exceptions with their command-line exit statuses, and helpers for error messages."""
+"""User-facing exceptions with their command-line exit statuses, warnings, and helpers for their messages."""
 
 from __future__ import annotations
 
 import difflib
 import shlex
+import sys
+import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +14,8 @@ from simdist.url_redaction import redact, redact_data
 
 #: The distribution name for pip. ``simdist`` on PyPI is an unrelated project.
 DISTRIBUTION = "simdist-testbed"
+#: Packages whose frames a warning skips on its way to the user's line.
+_LIBRARIES = ("simdist", "pydantic", "importlib", "contextlib", "functools")
 
 
 def format_install_command(extra: str) -> str:
@@ -113,3 +117,19 @@ def format_command(*words: str | Path) -> str:
     # A path that starts with "-" would be parsed as an option.
     arguments = [f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word) for word in words]
     return shlex.join(["simdist", *map(redact, arguments)])
+
+
+def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning, attributed to the nearest caller outside simdist."""
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARIES:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, category, stacklevel=level)
+
+
+def warn_deprecated(old: str, new: str) -> None:
+    """Warn that ``old`` is a deprecated spelling of ``new``."""
+    # Python hides DeprecationWarning outside __main__, which includes every file that `simdist run` loads.
+    warn_caller(f"{old} is deprecated; use {new}", FutureWarning)

@@ -33,10 +33,7 @@ GROUND = {
     "settings",
     "registry",
     "named_config",
-    "lazy_exports",
     "compute_types",
-    "pass_operators",
-    "caller_warnings",
     "user_frames",
     "validation_messages",
 }

@@ -9,7 +9,7 @@ from simdist.aggregation.aggregation import Aggregation, Tensors, compressions
 from simdist.aggregation.attacks import SignFlip
 from simdist.aggregation.compression import Compression
 from simdist.aggregation.context import ReductionContext
-from simdist.lazy_exports import export_lazily
+from simdist.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.aggregation.centred_clipping import CentredClipping

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, overload
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.api.plots import Plots
 from simdist.api.target_times import tabulate_target_times
-from simdist.caller_warnings import warn_caller
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError, suggest, warn_caller
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
 from simdist.named_config import to_plain_data
 from simdist.results.compare.grouping import identify_runs, label_runs

@@ -9,10 +9,9 @@ from typing import Annotated, Any, get_args
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator
 
-from simdist.caller_warnings import warn_caller
 from simdist.codecs.codec import Codec, codec_named, codecs
 from simdist.codecs.variable_length import VariableLengthCodec
-from simdist.errors import InputError
+from simdist.errors import InputError, warn_caller
 from simdist.registry import MAIN, parse_call, to_absolute_import_path
 from simdist.settings import Coerced
 

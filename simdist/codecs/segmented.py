@@ -20,7 +20,7 @@ class Segmented(Codec):
     inner: Codec
     count: int
 
-    # Other codecs fix these two for their class.
+    # Other codecs fix these two as class variables, which mypy does not let a property override.
     @property
     def reduction(self) -> Literal["sum", "two_shot", "gather"]:  # type: ignore[override]
         return self.inner.reduction

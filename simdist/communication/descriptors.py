@@ -10,8 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from simdist.compute_types import GradientReadiness
-from simdist.pass_operators import PassOperators
+from simdist.compute_types import GradientReadiness, PassOperators
 
 
 @dataclass(frozen=True)

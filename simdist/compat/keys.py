@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from pydantic import model_validator
 
-from simdist.caller_warnings import warn_deprecated
-from simdist.errors import InputError
+from simdist.errors import InputError, warn_deprecated
 from simdist.registry import parse_call
 from simdist.settings import Settings
 

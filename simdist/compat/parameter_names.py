@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from simdist.caller_warnings import warn_deprecated
+from simdist.errors import warn_deprecated
 
 
 class AliasedStateDict(dict[str, Any]):

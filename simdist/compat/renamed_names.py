@@ -446,10 +446,9 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "latency_of": "read_link_latency",
         "place_of": "read_coordinates",
     },
-    "simdist.network.intra_host": {"Inside": "IntraHostLinks"},
     "simdist.network.link_settings": {"FAR": "LONG_ROUND_TRIP_SECONDS"},
     "simdist.network.max_min_fairness": {"Crossings": "FlowIncidence", "TIE": "RELATIVE_TOLERANCE"},
-    "simdist.network.network": {"Ends": "AccessPoints"},
+    "simdist.network.network": {"Ends": "AccessPoints", "Inside": "IntraHostLinks"},
     "simdist.network.routing": {"Routes": "RouteFinder"},
     "simdist.network.topology": {"runs": "group_consecutive_hosts"},
     "simdist.network.traces.columns": {
@@ -477,7 +476,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.optimizers.adadion": {"UNIT_COLUMNS": "COLNORM_SETTINGS"},
     "simdist.optimizers.adadion_v3": {"ModeState": "AdaDionV3State"},
     "simdist.optimizers.cost_accounting": {"book": "record_compute", "updated": "apply_update"},
-    "simdist.optimizers.ef21_muon_diagnostics": {"observe_estimates": "record_estimate_diagnostics"},
+    "simdist.optimizers.ef21_muon": {"observe_estimates": "record_estimate_diagnostics"},
     "simdist.optimizers.ef21_muon_low_rank": {
         "first_basis": "sample_basis",
         "gathered_low_rank": "all_gather_low_rank",
@@ -572,9 +571,9 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "recall": "restore_snapshot",
         "remember": "take_snapshot",
     },
-    "simdist.parallelism.grad_readiness": {"gradients_of": "gradients_in_ready_order"},
     "simdist.parallelism.grad_reduction": {"Crossing": "PendingReduction", "Memories": "CompressionStates"},
     "simdist.parallelism.job": {"Judged": "EvaluationTarget"},
+    "simdist.parallelism.layout": {"gradients_of": "gradients_in_ready_order"},
     "simdist.parallelism.local_step": {"reject_gradient_rule": "simdist.compat.example_helpers:reject_gradient_rule"},
     "simdist.parallelism.memory_model": {
         "Moment": "MemorySnapshot",

@@ -5,12 +5,12 @@ This package does not use torch, and it is the only one that imports networkx.
 
 from typing import TYPE_CHECKING
 
-from simdist.lazy_exports import export_lazily
 from simdist.network.flow_simulator import FlowSimulator, Route, drain
 from simdist.network.link_settings import LinkSettings
 from simdist.network.max_min_fairness import Sharing, max_min_rates
 from simdist.network.network import Network
 from simdist.network.topology import Topology, add_link, topologies
+from simdist.registry import export_lazily
 from simdist.units import Rate
 
 if TYPE_CHECKING:

@@ -15,9 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from simdist.errors import InputError, suggest
-from simdist.network.array_types import Floats
+from simdist.network.array_types import Floats, Links
 from simdist.network.flow_simulator import Route
-from simdist.network.intra_host import IntraHostLinks
 from simdist.network.link_settings import LONG_ROUND_TRIP_SECONDS, LinkSettings
 from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
@@ -27,6 +26,52 @@ _LOOPBACK = Route((), 0.0)
 _recent_finders = deque[tuple[object, RouteFinder]](maxlen=3)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
+
+
+class IntraHostLinks:
+    """The internal links of all hosts that run more than one worker.
+
+    Depending on the settings, a host has per-worker links, one shared link, both or neither.
+
+    Attributes:
+        links: link names: ``"worker3->host0 inside"``, ``"host0 inside->worker3"`` or ``"host0 inside"`` (shared).
+        capacities: capacity of each link in bit/s.
+        out, into: index of each worker's outgoing and incoming link, or -1 if it has none; shape [workers].
+
+    Args:
+        hosts: the host of each worker.
+        settings: provides the intra-host bandwidths and latency.
+        first: network-wide index of the first link created here.
+    """
+
+    def __init__(self, hosts: Sequence[str], settings: LinkSettings, first: int) -> None:
+        self._hosts, self._latency = hosts, settings.host_latency
+        members: dict[str, list[int]] = {}
+        for worker, host in enumerate(hosts):
+            members.setdefault(host, []).append(worker)
+        shared_hosts = {host: workers for host, workers in members.items() if len(workers) > 1}
+        self.links: list[str] = []
+        self.capacities: list[float] = []
+        self.out, self.into = np.full((2, len(hosts)), -1, dtype=np.intp)
+        self._shared: dict[str, Links] = {}
+
+        def add(name: str, rate: float) -> int:
+            self.links.append(name)
+            self.capacities.append(rate)
+            return first + len(self.links) - 1
+
+        for host, workers in shared_hosts.items():
+            if settings.host_bandwidth_shared is not None:
+                self._shared[host] = (add(f"{host} inside", settings.host_bandwidth_shared),)
+            if settings.host_bandwidth_per_worker is not None:
+                for worker in workers:
+                    self.out[worker] = add(f"worker{worker}->{host} inside", settings.host_bandwidth_per_worker)
+                    self.into[worker] = add(f"{host} inside->worker{worker}", settings.host_bandwidth_per_worker)
+
+    def route(self, source: int, target: int) -> Route:
+        """Return the route between two workers on the same host."""
+        ends = ((int(self.out[source]),), (int(self.into[target]),)) if self.out[source] >= 0 else ((), ())
+        return Route((*ends[0], *self._shared.get(self._hosts[source], ()), *ends[1]), self._latency, self._latency)
 
 
 class AccessPoints(NamedTuple):
@@ -51,11 +96,11 @@ class Network:
     """The link capacities and worker-to-worker routes of a network graph.
 
     Each capacity represents one direction of a link, both directions of a half-duplex link, or an intra-host link
-    (:class:`simdist.network.intra_host.IntraHostLinks`). Intra-host transfers use no link unless a limit is configured.
+    (:class:`simdist.network.network.IntraHostLinks`). Intra-host transfers use no link unless a limit is configured.
 
     Attributes:
         links: name of each capacity: the edge's ``name`` attribute, or else ``"host0->switch"`` (``"a<->b"`` if
-            half-duplex). See :class:`~simdist.network.intra_host.IntraHostLinks` for intra-host names.
+            half-duplex). See :class:`~simdist.network.network.IntraHostLinks` for intra-host names.
         link_of: maps each directed edge of the graph to its index in ``links``.
         capacities: nominal payload bandwidth of each link in bit/s.
         sharing: the max-min fair allocator for these capacities.

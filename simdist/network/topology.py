@@ -10,9 +10,8 @@ from typing import Annotated, ClassVar, Literal
 import networkx as nx
 from pydantic import AfterValidator, model_validator
 
-from simdist.caller_warnings import warn_caller
 from simdist.compat.keys import translate_collectives
-from simdist.errors import InputError
+from simdist.errors import InputError, warn_caller
 from simdist.network.link_settings import LinkSettings
 from simdist.network.network import Network
 from simdist.network.placement import PlacementSettings

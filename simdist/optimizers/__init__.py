@@ -5,9 +5,9 @@ To add one, create a module in this package and list it below. It is imported wh
 
 from typing import TYPE_CHECKING
 
-from simdist.lazy_exports import export_lazily
 from simdist.optimizers.base import Closure, Decay, MeshShape, Rule, Stack, StepInputs, optimizers
 from simdist.optimizers.param_groups import Assignment, stacks
+from simdist.registry import export_lazily
 
 if TYPE_CHECKING:
     from simdist.optimizers.ada_orth_dion import AdaOrthDion

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor
 
+from simdist.compute_types import add_operators
 from simdist.parallelism.layout import Values
 from simdist.parallelism.pass_order import describe_recomputation
-from simdist.pass_operators import add_operators
 from simdist.program import Worker
 from simdist.program.forward_segment import CostScales
 

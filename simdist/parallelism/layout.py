@@ -13,18 +13,20 @@ parameters. They are therefore gathered once after each update, and frozen ones 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from math import prod
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
 
+from simdist.compute_types import GradientReadiness
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_front, stacks
 from simdist.parallelism.equal_blocks import share_between_blocks
-from simdist.parallelism.grad_readiness import gradients_in_ready_order
 from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.unit_layout import Piece, UnitLayout
 from simdist.program import MeshShape, Worker, together
@@ -34,6 +36,7 @@ from simdist.program.worker import UsageHint
 
 if TYPE_CHECKING:
     from simdist.workloads.workload import ParamSpec, Unit
+
 
 Values = dict[str, Tensor]
 #: Elements from which a further copy of a parameter or gradient costs more than the calls that avoid it.
@@ -313,3 +316,30 @@ def _flatten_shards(pieces: tuple[Piece, ...], local: Values) -> list[Tensor]:
 
 def _join_shards(pieces: tuple[Piece, ...], local: Values) -> Tensor:
     return torch.cat(_flatten_shards(pieces, local), -1)
+
+
+def gradients_in_ready_order(unit: Unit, names: Collection[str], *, registered: bool) -> tuple[GradientReadiness, ...]:
+    """Return the size of each named parameter's gradient and when in backward it is ready, in order of readiness.
+
+    Args:
+        names: Parameters of ``unit`` that are reduced in the same buffer.
+        registered: Whether to include each parameter's position in registration order, which is needed if a step can
+            leave parameters unused.
+    """
+    gradients = []
+    for indices, gradient in unit.gradients or _estimate_readiness(unit):
+        params = [unit.params[index] for index in indices]
+        numbers = sum(prod(param.shape) for param in params if param.name in names)
+        if numbers:
+            gradients.append(replace(gradient, numbers=numbers, registered=gradient.registered if registered else 0))
+    return tuple(gradients)
+
+
+def _estimate_readiness(unit: Unit) -> Sequence[tuple[tuple[int, ...], GradientReadiness]]:
+    """Estimate gradient readiness for a unit without measurements, assuming a chain of linear layers.
+
+    Gradients become ready in reverse parameter order, each after a share of backward proportional to its size.
+    """
+    numels = [prod(param.shape) if param.trained else 0 for param in unit.params]
+    total = max(1, sum(numels))
+    return [((i,), GradientReadiness(numels[i], sum(numels[i:]) / total)) for i in range(len(numels))][::-1]

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from simdist.compute_types import Checkpointing, MatmulDtype
-from simdist.pass_operators import PassOperators, derive_recomputation
+from simdist.compute_types import Checkpointing, MatmulDtype, PassOperators, derive_recomputation
 from simdist.program import Worker, together
 from simdist.program.forward_segment import CostScales, ForwardSegment
 

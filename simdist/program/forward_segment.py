@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from simdist.pass_operators import PassOperators
+from simdist.compute_types import PassOperators
 
 
 class ForwardSegment(NamedTuple):

@@ -10,8 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
-from simdist.compute_types import GradientReadiness, MatmulDtype, OpClass
-from simdist.pass_operators import PassOperators
+from simdist.compute_types import GradientReadiness, MatmulDtype, OpClass, PassOperators
 from simdist.program.transfer_labels import Label
 
 

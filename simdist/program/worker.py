@@ -8,9 +8,8 @@ from functools import cached_property
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex
 
-from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass
+from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass, PassOperators
 from simdist.errors import ProgramError
-from simdist.pass_operators import PassOperators
 from simdist.program.concurrency import together as together
 from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.nonblocking import Handle, begin_transfer

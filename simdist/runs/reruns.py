@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from simdist.caller_warnings import warn_caller
 from simdist.compat.scenario_comparison import predates_software
 from simdist.compat.scenarios import infer_release
-from simdist.errors import InputError, join_first
+from simdist.errors import InputError, join_first, warn_caller
 from simdist.files.folder_format import check_folder, find_run_folders
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import Environment, FileSchema, read_json, read_yaml

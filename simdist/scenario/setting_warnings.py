@@ -13,7 +13,6 @@ from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
-from simdist.scenario.clipping_warnings import review_clipping
 from simdist.scenario.combinations import read_setting
 from simdist.scenario.compression_warnings import review_compression
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from simdist.schedules import Job
     from simdist.timing.compute.roofline import ComputeModel
     from simdist.workloads.workload import ParamSpec, Task
+
 
 #: Generic optimizer settings, which are not reported as ignored.
 _GENERIC_KEYS = {"name", "lr", "auxiliary", "weight_decay"}
@@ -335,3 +335,20 @@ def describe_measured_times(scenario: Scenario, task: Task, compute: ComputeMode
             f"compute.codec: measured times are used for {', '.join(names)} regardless of compute.device, and are "
             f"scaled linearly above {largest:.3g} elements"
         )
+
+
+def review_clipping(job: Job) -> list[str]:
+    """Return notes if ``clip_grad_scope`` has no effect or adds an all-reduce to the training step of ``job``."""
+    if job.clips_before_averaging:
+        return []
+    if job.clips_replicas:
+        reason = "clip_grad_norm is null" if job.clip_grad_norm is None else "no step averages gradients over replicas"
+        return [f"clip_grad_scope: replica has no effect because {reason}"]
+    if job.clip_grad_norm is None or all(piece.synced for piece in job.layout().moving):
+        return []
+    return [
+        (
+            f"clip_grad_norm: {job.rule.name} never forms the mean gradient, so its norm costs an extra all-reduce of "
+            "the gradients in every step; clip_grad_scope: replica clips each replica's own gradient without it"
+        )
+    ]

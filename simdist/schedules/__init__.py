@@ -5,7 +5,6 @@ To add one, create a module in this package and list it below. It is imported wh
 
 from typing import TYPE_CHECKING
 
-from simdist.lazy_exports import export_lazily
 from simdist.optimizers.learning_rate import LearningRate
 from simdist.parallelism.input_perturbation import InputPerturbation
 from simdist.parallelism.job import Job
@@ -13,6 +12,7 @@ from simdist.parallelism.local_step import GradientTransform, charge_elementwise
 from simdist.parallelism.outer_optimizer import Outer, OuterLoopState
 from simdist.parallelism.replica import Replica
 from simdist.program.program import Program, Report
+from simdist.registry import export_lazily
 from simdist.schedules.schedule import Conflicts, Schedule, schedules
 
 if TYPE_CHECKING:

@@ -8,8 +8,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from simdist.compute_types import Checkpointing
-from simdist.pass_operators import count_attended_keys
+from simdist.compute_types import Checkpointing, count_attended_keys
 from simdist.workloads.activation_memory import measure_footprint
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler

@@ -19,9 +19,8 @@ from torch import Tensor
 
 from simdist.compat.legacy_activation_memory import derive_footprints
 from simdist.compat.legacy_mixins import LegacyTask
-from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, RecomputeFractions
+from simdist.compute_types import FULL_RECOMPUTE, Checkpointing, GradientReadiness, PassOperators, RecomputeFractions
 from simdist.errors import InputError
-from simdist.pass_operators import PassOperators
 from simdist.program.forward_segment import CostScales, ForwardSegment
 from simdist.program.objective import ForwardBackwardFn, MicroBatch, RngKey, StackedLossFn
 from simdist.program.placement import UNSPLIT, Placement

@@ -13,11 +13,11 @@ import simdist
 from simdist.commands.launch_command import describe_launch
 from simdist.communication.descriptors import ComputeOp
 from simdist.communication.event_log import EventLog
+from simdist.compute_types import PassOperators, add_operators, count_attended_keys
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.nvidia_smi import answer_command
 from simdist.launcher.protocol import ScriptSpec, StepRecord
-from simdist.launcher.rank.cuda_properties import GPU_PROPERTIES
-from simdist.pass_operators import PassOperators, add_operators, count_attended_keys
+from simdist.launcher.rank.cuda_module import GPU_PROPERTIES
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.launch.caveats import assess_caveats, describe_caveats
 from simdist.runs.launch.files import guard_files

@@ -6,7 +6,7 @@ import pytest
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.compute_types import GradientReadiness
-from simdist.parallelism.grad_readiness import gradients_in_ready_order
+from simdist.parallelism.layout import gradients_in_ready_order
 from simdist.workloads.workload import ParamSpec, Unit
 from tests.timing.recorded_steps import SETUPS, Setup, recorded
 

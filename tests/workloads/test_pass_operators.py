@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from simdist.pass_operators import PassOperators, count_attended_keys
+from simdist.compute_types import PassOperators, count_attended_keys
 from simdist.workloads.module_adapter.fsdp_units import measure_units
 from simdist.workloads.workload import ParamSpec
 

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from simdist.communication.event_log import StepMetrics
+from simdist.compute_types import PassOperators
 from simdist.engines.codec_selection import format_request
 from simdist.engines.event.checkpoint_state import SavedWorker
 from simdist.engines.forward_backward import BackwardResult
 from simdist.engines.inline import EagerGradients
 from simdist.engines.lockstep import to_python_scalar
 from simdist.errors import ProgramError, SimdistError, trap_exit
-from simdist.pass_operators import PassOperators
 from simdist.program import Worker
 from simdist.program.offers import StepCall, StepResult
 from simdist.program.program import Program

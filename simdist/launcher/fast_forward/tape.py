@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import add_operators
 from simdist.launcher.placement import Place, get_mark, set_mark
 from simdist.launcher.rank.call_signature import NotRepeatableError, Signature
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.shapes.placeholders import allocate_like, get_value, set_value, to_meta
-from simdist.pass_operators import add_operators
 
 
 class ComputeBuffer:

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import PassOperators
 from simdist.launcher.protocol import Caveat, CaveatKind
 from simdist.launcher.rank.call_sites import find_script_line
-from simdist.pass_operators import PassOperators
 
 
 class _Product(NamedTuple):

@@ -11,10 +11,10 @@ from dataclasses import replace
 import torch
 
 from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import add_operators
 from simdist.launcher.protocol import Caveat
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.operator_counter import OperatorCounter
-from simdist.pass_operators import add_operators
 
 #: Optimizers whose updates are elementwise, and so have no FLOPs to count. A subclass may do more.
 _ELEMENTWISE_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)

@@ -17,11 +17,10 @@ from typing import Any
 import torch
 from torch.library import Library
 
-from simdist.compute_types import MatmulDtype, to_matmul_dtype
+from simdist.compute_types import MatmulDtype, PassOperators, to_matmul_dtype
 from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.caveat_tracker import CaveatTracker
 from simdist.launcher.rank.compiled_regions import CompiledRegions
-from simdist.pass_operators import PassOperators
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops

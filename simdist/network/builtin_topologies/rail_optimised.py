@@ -5,7 +5,7 @@ from __future__ import annotations
 import networkx as nx
 from pydantic import model_validator
 
-from simdist.caller_warnings import warn_caller
+from simdist.errors import warn_caller
 from simdist.network.topology import Topology, add_link, group_consecutive_hosts, topologies
 from simdist.settings import PositiveInt
 from simdist.units import Rate, Seconds

@@ -38,7 +38,7 @@ from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from pydantic import model_validator
@@ -57,7 +57,6 @@ from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
-from simdist.optimizers.low_rank.state import LowRankState as LowRankState
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
@@ -73,6 +72,23 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
 #: Overrides of these methods may read the tensors that an in-place step overwrites.
 _STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank", "exchange_factor")
+
+
+class LowRankState(NamedTuple):
+    """State of a low-rank optimizer.
+
+    A subclass that needs more state defines a NamedTuple with these three fields plus its own.
+    :class:`LowRankOptimizer` updates only these three, using ``_replace``.
+
+    Attributes:
+        buffer: error-feedback residual R, this worker's rows, ``[matrices, rows, cols]``.
+        basis: warm-start basis V, this worker's rows, ``[matrices, rows, rank]``.
+        step: number of steps taken (a float64 scalar).
+    """
+
+    buffer: Tensor
+    basis: Tensor
+    step: Tensor
 
 
 class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):

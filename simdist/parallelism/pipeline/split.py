@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import numpy as np
 
+from simdist.compute_types import add_operators
 from simdist.errors import InputError, suggest
 from simdist.parallelism.pass_order import sequential_segments
 from simdist.parallelism.pipeline.stage_task import SplitModel, StageTask
-from simdist.pass_operators import add_operators
 from simdist.program.forward_segment import ForwardSegment
 from simdist.workloads.stages import Stage
 from simdist.workloads.workload import ParamSpec, Task, Unit

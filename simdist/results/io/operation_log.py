@@ -27,9 +27,8 @@ from simdist.communication.descriptors import (
     WaveOps,
 )
 from simdist.communication.event_log import EventLog
-from simdist.compute_types import GradientReadiness
+from simdist.compute_types import GradientReadiness, PassOperators
 from simdist.errors import InputError, format_command
-from simdist.pass_operators import PassOperators
 from simdist.program.mesh_shape import AXES, parse_axis
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.schemas import MeshChange

@@ -40,10 +40,9 @@ from simdist.results.io.schemas import (
     read_table,
     read_yaml,
 )
-from simdist.results.io.stored_conditions import get_bandwidth as get_bandwidth
-from simdist.results.io.stored_conditions import get_conditions as get_conditions
 from simdist.results.launched_scripts import add_script_version, is_launched, merge_groups
 from simdist.results.steady_steps import TRAFFIC_COLUMNS, SteadySteps, find_steady_steps
+from simdist.units import parse_rate
 
 StepColumns: TypeAlias = "Mapping[str, Column]"
 
@@ -372,3 +371,27 @@ def _is_current(retiming: Retiming, summary: Mapping[str, Any], steps: StepColum
     summary_path = retiming.path / "summary.json"
     params_hash = read_json(summary_path, Summary).get("params_sha256") if summary_path.exists() else None
     return params_hash is None or params_hash == summary.get("params_sha256", params_hash)
+
+
+def get_conditions(scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the scenario sections that determine simulated time: network, compute and overlap.
+
+    Runs of older versions have no overlap section and get the policy ``none``.
+    """
+    sections = {key: scenario.get(key) or {} for key in ("network", "compute")}
+    return {**sections, "overlap": scenario.get("overlap") or {"policy": "none"}}
+
+
+def get_bandwidth(conditions: Mapping[str, Any]) -> float | None:
+    """Return ``network.bandwidth`` in bit/s, or None if it is invalid or links have individual rates.
+
+    Links have individual rates if the matrix ``network.bandwidths`` is set, or if the bandwidth is 1e30, which leaves
+    the links of a topology file uncapped.
+    """
+    network = conditions.get("network", {})
+    value = network.get("bandwidth") if network.get("bandwidths") is None else None
+    try:
+        rate = parse_rate(value)
+    except (ValueError, OverflowError):
+        return None
+    return rate if 0 < rate < 1e30 else None

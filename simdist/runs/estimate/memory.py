@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
+from math import prod
 from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import torch
@@ -24,19 +25,21 @@ from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compute_types import Checkpointing
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
-from simdist.runs.estimate.memory_fields import summarize_memory
-from simdist.runs.estimate.stage_memory import track_stage_memory
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario import torch_dtype
 from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.roofline import OPTIMIZER
 from simdist.workloads.fused_kernel_memory import fusing_loss
+from simdist.workloads.workload import Footprint
 
 if TYPE_CHECKING:
+    from simdist.compute_types import Checkpointing
     from simdist.parallelism import Layout
+    from simdist.parallelism.memory_model import MemorySnapshot
     from simdist.scenario import Scenario
     from simdist.schedules import Job
     from simdist.workloads.workload import Footprint
+
 
 #: A model's :meth:`Task.footprints`, possibly cached.
 FootprintFn: TypeAlias = "Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]"
@@ -283,3 +286,82 @@ def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
         ),
         default=0.0,
     )
+
+
+def summarize_memory(
+    held: float, moments: Mapping[Checkpointing, Sequence[MemorySnapshot]], known: bool
+) -> dict[str, float | None]:
+    """Return one worker's peak bytes, in total and by category. The categories peak at different points of a step.
+
+    Args:
+        held: bytes kept between steps.
+        moments: memory snapshots over a step, under each activation checkpointing mode that the model supports.
+        known: whether the workload reports its activations.
+    """
+    plain = moments.get("none", next(iter(moments.values())))
+    checkpointed = moments.get("full", plain)
+    sharded = any(moment.buffers or moment.reduced for moment in plain)  # DDP reduces its gradients in place
+    return {
+        "gradients_bytes": max(moment.reduced if sharded else moment.unreduced for moment in plain),
+        "unsharded_bytes": max(moment.parameters + moment.unreduced for moment in plain) if sharded else 0.0,
+        "activations_bytes": _measure_activations(plain) if known else None,
+        "checkpointed_activations_bytes": _measure_activations(checkpointed) if known else None,
+        "total_bytes": held + max(moment.total for moment in plain),
+        "total_with_checkpointing_bytes": held + max(moment.total for moment in checkpointed),
+    }
+
+
+def _measure_activations(moments: Sequence[MemorySnapshot]) -> float:
+    return max((moment.activations + moment.working for moment in moments if moment.what != "optimizer"), default=0.0)
+
+
+def track_stage_memory(
+    job: Job, footprints: Sequence[Footprint] | None, widths: ElementSizes, ahead: int, update: float
+) -> list[MemorySnapshot]:
+    """Return a stage's memory through its first two micro-batches and its update.
+
+    A stage with n micro-batches in flight holds the saved activations of n - 1 others while it runs one.
+
+    Args:
+        job: The job of the stage.
+        footprints: The activation memory of each forward segment of the whole model.
+        ahead, update: See :class:`MemoryTracker`.
+    """
+    stage, layout = job.stage, job.layout()
+    assert stage is not None
+    own = None if footprints is None else [_merge(footprints[part.start : part.stop]) for part in stage.segments]
+    # A pipeline does not keep the model's output.
+    own = own and [one._replace(kept=one.kept - one.held, held=0.0) for one in own]
+    saved = sum(one.kept for one in own or ())
+    # Without further micro-batches, as under GPipe, each backward pass frees one for good.
+    others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
+    borrowed = float(sum(prod(param.shape) for param in stage.borrowed))
+    stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params
+    gathered = sum(piece.size * piece._count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
+    snapshots = MemoryTracker(
+        layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update
+    ).snapshots()
+    return [
+        moment._replace(
+            parameters=(gathered if stays else moment.parameters) + borrowed * widths.working,
+            unreduced=moment.unreduced + borrowed * widths.reduced,
+            activations=moment.activations + others[moment.micro] * saved,
+        )
+        if moment.what in ("forward", "backward")
+        else moment
+        for moment in snapshots
+    ]
+
+
+def _merge(footprints: Sequence[Footprint]) -> Footprint:
+    """Return the footprint of consecutive segments that run as one."""
+    merged, *rest = footprints
+    for later in rest:
+        merged = Footprint(
+            max(merged.forward, merged.kept + later.forward),
+            merged.kept + later.kept,
+            merged.held + later.held,
+            max(merged.backward - later.kept, later.backward),
+            merged.gradients + later.gradients,
+        )
+    return merged

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import PassOperators, add_operators
 from simdist.errors import join_first
 from simdist.launcher.protocol import Caveat
-from simdist.pass_operators import PassOperators, add_operators
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.timing_config import HasTimingConfig

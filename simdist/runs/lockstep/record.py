@@ -98,12 +98,13 @@ class LockstepRecord:
         if changes:
             former = list_former_conditions(changes, session.scenario.to_dict())
             meshes = [*((one, build_step_simulator(one)) for one in former), self._mesh]
-            self._mesh = (first, pricer) = meshes[0]
+            self._mesh = meshes[0]
+            first, simulator = self._mesh
             self._next_meshes = {one.after_step: mesh for one, mesh in zip(changes, meshes[1:], strict=True)}
-            self.clock.change_mesh(pricer)
-            session.ledger.change_mesh(first.mesh.shape, pricer.plans)
+            self.clock.change_mesh(simulator)
+            session.ledger.change_mesh(first.mesh.shape, simulator.plans)
             session.trace = PerfettoTrace(first.workers)
-            self._tracer = StepTracer(session.trace, pricer)
+            self._tracer = StepTracer(session.trace, simulator)
         rows = []
         for row, ops in zip(recorded.steps, recorded.program.ops(), strict=True):
             times = self._record_step(row["step"], ops)
@@ -124,16 +125,17 @@ class LockstepRecord:
         }
 
     def _count_traffic(self) -> MeshTraffic:
-        conditions, pricer = self._mesh
-        return MeshTraffic(conditions, pricer.network, self.session.ledger.count_transfers())
+        conditions, simulator = self._mesh
+        return MeshTraffic(conditions, simulator.network, self.session.ledger.count_transfers())
 
     def _record_step(self, step: int, ops: StepOps) -> dict[str, float]:
         """Simulate a step's timing, add it to the transfer log and trace, and return its ``steps.parquet`` times."""
         if self.step in self._next_meshes:
             self._traffic.append(self._count_traffic())
-            self._mesh = (conditions, pricer) = self._next_meshes[self.step]
-            self.clock.change_mesh(pricer)
-            self.session.ledger.change_mesh(conditions.mesh.shape, pricer.plans)
+            self._mesh = self._next_meshes[self.step]
+            conditions, simulator = self._mesh
+            self.clock.change_mesh(simulator)
+            self.session.ledger.change_mesh(conditions.mesh.shape, simulator.plans)
         times = self.clock.advance(ops)
         self.program.add(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))

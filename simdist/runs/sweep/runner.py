@@ -17,13 +17,13 @@ from simdist.results.config_diff import flatten_with_indices
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
+from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
 from simdist.runs.code_hash import hash_user_code
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.naming import LABEL
-from simdist.runs.sweep.review import review_points
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
 from simdist.units import format_time
@@ -391,3 +391,25 @@ def run_or_resume_point(
 def format_point_error(error: Exception) -> str:
     """Format an exception as a user-facing message, adding the type name unless it is a simdist error."""
     return describe_error(error)
+
+
+def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObserver) -> None:
+    """Warn if a workload's files changed between points, and about settings that served no point.
+
+    Args:
+        scenarios: each point's scenario by its folder under ``out``.
+    """
+    data: dict[str, dict[str, str]] = {}
+    unused = {}
+    for name, scenario in scenarios.items():
+        try:
+            environment = read_json(out / name / "environment.json", Environment)
+        except InputError:  # the point failed before it started
+            continue
+        data.setdefault(repr(scenario.to_dict()["workload"]), {}).setdefault(str(environment.get("data_sha256")), name)
+        unused[name] = scenario, [*filter(parse_unused_key, environment.get("notes") or ())]
+    if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
+        board.print_line(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
+    for name, shown in zip(unused, drop_shared_notes(list(unused.values())), strict=True):
+        for note in shown:
+            board.warn_once(name, note)

@@ -13,8 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple, TypeAlias, cast
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import MatmulDtype
-from simdist.pass_operators import PassOperators
+from simdist.compute_types import MatmulDtype, PassOperators
 from simdist.timing.compute.device_specs import DeviceSpec, KernelRates
 
 SoftwareName: TypeAlias = Literal["eager", "fused", "megatron"]

@@ -18,8 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from simdist.caller_warnings import warn_deprecated
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError, suggest, warn_deprecated
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES, Profile, check_units

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -16,8 +17,7 @@ from simdist.workloads.data.corpus import VALIDATION_FRACTION
 from simdist.workloads.data.dataset_partition import split_dataset
 from simdist.workloads.data.padding import IGNORED_LABEL, pad_rows
 from simdist.workloads.data.record_encoding import EncodedRecord, RecordEncoder
-from simdist.workloads.data.record_review import iter_defect_notes, preview_record, select_varied, summarize_labels
-from simdist.workloads.data.records import Conversation, Records, list_unused_fields
+from simdist.workloads.data.records import Conversation, Record, Records, list_unused_fields
 from simdist.workloads.data.shards import DataShards, Indices
 from simdist.workloads.data.split import review_coverage, split_indices
 from simdist.workloads.partition import LABEL_FIELDS, METADATA_FIELDS, SOURCE_FIELDS, Partition
@@ -29,6 +29,8 @@ LENGTH_MULTIPLE = 8
 _NUM_CHECKED = 64
 #: The same for ``simdist check``.
 _NUM_SURVEYED = 2000
+#: A longer run of tokens is previewed by this many characters at each end.
+_PREVIEW_CHARS = 50
 
 
 class RecordBatches:
@@ -172,3 +174,61 @@ def _split(records: Records, validation_batches: int) -> tuple[Indices, list[Ten
     if records.validation:
         held_out = [count + x for x in split_indices(len(records.validation), 1, validation_batches)[1]]
     return training.numpy(), held_out
+
+
+def select_varied(records: Sequence[Record]) -> list[int]:
+    """Return the index of the first record with each kind of message, since a random sample misses rare ones."""
+    first: dict[Hashable, int] = {}
+    for index, record in enumerate(records):
+        if isinstance(chat := record.example, Conversation):
+            previous = None
+            for turn, message in enumerate(chat.messages, 1):
+                keys = tuple(key for key, value in message.items() if value)
+                calls = message.get("tool_calls")
+                is_parallel = isinstance(calls, list) and len(calls) > 1
+                traits = "</think>" in message["content"], turn == len(chat.messages), bool(chat.tools), is_parallel
+                first.setdefault((previous, message["role"], keys, traits), index)
+                previous = message["role"]
+    return sorted(set(first.values()))
+
+
+def iter_defect_notes(sample: Sequence[tuple[Record, EncodedRecord]], context: int) -> Iterator[str]:
+    """Yield a note for each defect in a sample of records, with its count and its first line."""
+    places: dict[str, list[str]] = {}
+    for record, encoded in sample:
+        defects = list(encoded.defects)
+        if encoded.cut:
+            defects.append(f"are cut off at workload.context {context}")
+        if not encoded.labeled:
+            defects.append("have no response to train on")
+        for defect in defects:
+            places.setdefault(defect, []).append(record.where)
+    for defect, lines in places.items():
+        yield f"{len(lines):,} of {len(sample):,} checked records {defect} (first: {lines[0]})"
+
+
+def summarize_labels(sample: Sequence[EncodedRecord], total: int, has_encoder: bool) -> list[str]:
+    """Return the shares of records and tokens that are labeled or lost, in a sample of ``total`` records."""
+    count = len(sample)
+    labeled = sum(one.labeled for one in sample)
+    cut = sum(one.cut for one in sample)
+    tokens = sum(len(one.tokens) for one in sample) + cut + labeled * has_encoder
+    used = sum(bool(one.labeled) for one in sample) / count
+    shortened = sum(bool(one.cut) for one in sample) / count
+    return [
+        f"records: {count:,} of {total:,} checked; {used:.1%} labeled, {shortened:.1%} cut off, {1 - used:.1%} dropped",
+        f"tokens: {tokens:,}; {labeled / tokens:.1%} labeled, {cut / tokens:.1%} cut off",
+    ]
+
+
+def preview_record(record: EncodedRecord, tokenizer: Any, has_encoder: bool) -> Iterator[str]:
+    """Yield a line for each run of tokens with or without labels. Without a tokenizer, it has their IDs."""
+    tokens = record.tokens.tolist()
+    targets = record.targets.tolist()
+    labels = [IGNORED_LABEL] * len(tokens) + targets if has_encoder else [IGNORED_LABEL, *targets[:-1]]
+    for is_labeled, run in groupby(enumerate(labels), lambda pair: pair[1] != IGNORED_LABEL):
+        ids = [label if is_labeled else tokens[i] for i, label in run if is_labeled or i < len(tokens)]
+        text = str(ids) if tokenizer is None else repr(tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+        if len(text) > 2 * _PREVIEW_CHARS + 5:
+            text = f"{text[:_PREVIEW_CHARS]} ... {text[-_PREVIEW_CHARS:]}"
+        yield f"  {'LABELED' if is_labeled else 'context'}  {text}"

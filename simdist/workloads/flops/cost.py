@@ -10,8 +10,13 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
-from simdist.compute_types import GradientReadiness, RecomputeFractions
-from simdist.pass_operators import ATTENTION_BACKWARD, PassOperators, derive_backward
+from simdist.compute_types import (
+    ATTENTION_BACKWARD,
+    GradientReadiness,
+    PassOperators,
+    RecomputeFractions,
+    derive_backward,
+)
 from simdist.workloads.flops.counter import FlopCounter
 from simdist.workloads.flops.grad_readiness import Completions
 from simdist.workloads.workload import InOrder, ParamSpec, Unit

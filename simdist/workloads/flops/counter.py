@@ -2,7 +2,7 @@
 
 One multiply-add is 2 FLOPs. Elementwise operations (norms, activations, rotary embeddings, residual sums, gathers,
 softmax) count as zero: they are a few percent of a transformer's arithmetic, and their memory traffic is estimated from
-the results of the other operations (:mod:`simdist.pass_operators`).
+the results of the other operations (:mod:`simdist.compute_types`).
 
 The counter measures model FLOPs, so the result does not depend on the device or its kernels. Recomputation by the
 module (``torch.utils.checkpoint``) counts, but recomputation inside a kernel does not (see
@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
-from simdist.pass_operators import PassOperators, add_operators
+from simdist.compute_types import PassOperators, add_operators
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS

@@ -1,4 +1,4 @@
-"""The description of single operator calls as :class:`~simdist.pass_operators.PassOperators`."""
+"""The description of single operator calls as :class:`~simdist.compute_types.PassOperators`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from simdist.pass_operators import ATTENTION_BACKWARD, ELEMENTWISE_BACKWARD, PassOperators, count_attended_keys
+from simdist.compute_types import ATTENTION_BACKWARD, ELEMENTWISE_BACKWARD, PassOperators, count_attended_keys
 from simdist.program.state_serialization import iter_tensors
 from simdist.workloads.flops.attention import ATTENTION_FORMULAS, RECOMPUTE_FORMULAS
 from simdist.workloads.flops.operation import Operation, get_formula_name

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.pass_operators import count_attended_keys
+from simdist.compute_types import count_attended_keys
 from simdist.workloads.flops.operation import Formula
 
 #: Attention has its own operator, because selective activation checkpointing recognizes it by name.

@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils._pytree import tree_leaves
 
-from simdist.pass_operators import PassOperators
+from simdist.compute_types import PassOperators
 from simdist.workloads.flops.attention import attention_flops
 from simdist.workloads.flops.operator_kinds import describe_attention
 from simdist.workloads.fused_kernel_memory import replace_globals

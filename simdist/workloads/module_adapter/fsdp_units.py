@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from simdist.pass_operators import PassOperators, add_operators, derive_backward
+from simdist.compute_types import PassOperators, add_operators, derive_backward
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import EagerDispatchMode
 from simdist.workloads.flops import (

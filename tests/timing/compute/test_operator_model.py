@@ -5,8 +5,8 @@ import torch
 
 from simdist import ComputeSettings, Scenario
 from simdist.communication.descriptors import ComputeOp
+from simdist.compute_types import ATTENTION_BLOCK, PassOperators, count_attended_keys
 from simdist.linalg.costs import newton_schulz_cost
-from simdist.pass_operators import ATTENTION_BLOCK, PassOperators, count_attended_keys
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
