@@ -19,6 +19,7 @@ from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units
 from simdist.scenario.method_warnings import find_method_deviations
 from simdist.scenario.precision_warnings import review_compute_dtype, review_gpu_settings, review_loss_dtype
 from simdist.scenario.sections import PrecisionSettings
+from simdist.scenario.stacking import suggest_stacking
 from simdist.scenario.variable_length import review_expected_ratios
 from simdist.timing.compute.profiles import ProfileFile
 from simdist.units import format_rate
@@ -52,6 +53,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *(() if scenario.network.trace is None else read_trace_file(scenario.network.trace).notes),
         *_note_repeats(scenario, task),
         *_note_chunk(scenario, task),
+        *([] if planned else suggest_stacking(scenario, task)),
         *_note_decay(scenario, inner),
         *_note_checkpointing(scenario, task),
         *_note_cycles(scenario, planned and scenario.losses is None),

@@ -9,9 +9,16 @@ from typing import Any
 
 from simdist.codecs import VariableLengthCodec
 from simdist.codecs.config import get_cached_codec, iter_codec_settings
+from simdist.errors import InputError
 from simdist.optimizers import Rule
+from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Scenario
 from simdist.settings import Settings
+from simdist.workloads.workload import Task
+
+#: From this many workers on, with passes of at most this many FLOPs each, ``inline`` mostly pays for Python calls.
+_MANY_WORKERS = 32
+_SMALL_PASS_FLOPS = 2e9
 
 
 def find_custom_methods(scenario: Scenario) -> list[type[Settings]]:
@@ -33,6 +40,23 @@ def explain_unstacked(scenario: Scenario) -> str:
     return (
         f"engine: workers run one at a time, which is slower than stacked. If {' and '.join(names)} can take leading "
         "dimensions that index workers, set `supports_stacking = True` in the class"
+    )
+
+
+def suggest_stacking(scenario: Scenario, task: Task) -> Iterator[str]:
+    """Yield a note if the ``inline`` engine would run many small workers that ``stacked`` could batch."""
+    if scenario.engine.name != "inline" or not scenario.lockstep or scenario.workers < _MANY_WORKERS:
+        return
+    flops = sum(unit.forward_flops + unit.backward_flops for unit in task.units)
+    if flops > _SMALL_PASS_FLOPS or not (task.joins or task.vectorises) or list_per_worker_methods(scenario):
+        return
+    try:
+        override(scenario, {"engine.name": "stacked"})
+    except InputError:
+        return
+    yield (
+        f"engine: inline runs the {scenario.workers:,} workers one at a time. `--engine stacked` batches them, which "
+        "can be several times as fast, with the same bytes and simulated times, and the same losses up to rounding"
     )
 
 

@@ -242,3 +242,20 @@ def test_contention_without_overlap_gets_a_note() -> None:
     (line,) = notes(compute={"contention": 0.5})
     assert re.match(r"compute.contention: 0.5 .*overlap.policy .*none", line)
     assert notes(compute={"contention": 0.5}, overlap={"policy": "ddp"}, mesh={"replicas": 2}) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, True),
+        ({"mesh": {"shards": 16}}, False),
+        ({"engine": {"name": "stacked"}}, False),
+        ({"engine": {"name": "ray"}}, False),
+        ({"workload": MODULE | {"repeat": True}}, False),
+        ({"workload": {"name": "byte_gpt"}}, False),
+        ({"mesh": {"replicas": 32}, "schedule": "async_server"}, False),
+    ],
+)
+def test_many_small_inline_workers_get_a_note_about_stacked(changes, expected):
+    found = notes(**{"mesh": {"shards": 32}, **changes})
+    assert any("--engine stacked" in note for note in found) == expected
