@@ -21,18 +21,25 @@ _FILLED = "_simdist_filled_entries"
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
     """Pad ``x`` with zeros to ``count`` entries along ``dim``. Only :func:`skip_padding` may modify it."""
-    shape, filled = list(x.shape), x.shape[dim]
+    shape = list(x.shape)
+    filled = x.shape[dim]
     if filled == count:
         return x
     shape[dim] = count
     if not _is_worth_mapping(x, prod(shape) - x.numel()):
         shape[dim] = count - filled
         return torch.cat([x, x.new_zeros(shape)], dim)
-    pages = mmap.mmap(-1, prod(shape) * x.element_size(), flags=mmap.MAP_PRIVATE)
-    padded = torch.frombuffer(pages, dtype=x.dtype).view(shape)
+    padded = map_batch(shape, x.dtype, filled)
     padded.narrow(dim, 0, filled).copy_(x)
-    setattr(padded, _FILLED, filled)
     return padded
+
+
+def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
+    """Return CPU zeros that occupy memory only where they are written, which must be the first ``filled`` entries."""
+    pages = mmap.mmap(-1, prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)
+    batch = torch.frombuffer(pages, dtype=dtype).view(tuple(shape))
+    setattr(batch, _FILLED, filled)
+    return batch
 
 
 def skip_padding(

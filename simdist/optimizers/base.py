@@ -218,7 +218,7 @@ class Rule(Settings, ABC):
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> Any:
-        """Optionally do :meth:`update` by overwriting ``x`` and ``state``, with the same bits; return the new state.
+        """Optionally do :meth:`update` by overwriting its tensors, with the same bits; return the new state.
 
         It is called for large stacks that nothing else reads. Return None, before writing or awaiting, to decline.
         """

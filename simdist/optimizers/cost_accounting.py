@@ -69,14 +69,14 @@ async def prepare_updates(
 
 
 def select_donation(
-    donation: Donation | None, a: Assignment, x: Tensor, reached: Mapping[str, Tensor]
+    donation: Donation | None, a: Assignment, grad: Tensor, reached: Mapping[str, Tensor]
 ) -> Donation | None:
-    """Return ``donation`` if the stack ``x`` is large, and none of its parameters will have its update undone.
+    """Return ``donation`` if the stack's gradient is large, and no parameter will have its update undone.
 
     Args:
         reached: whether each parameter received a gradient; empty if all always do.
     """
-    return donation if has_blocks(x) and all(reached[name].all() for name in a.parameters if reached) else None
+    return donation if has_blocks(grad) and all(reached[name].all() for name in a.parameters if reached) else None
 
 
 async def apply_update(
@@ -86,7 +86,7 @@ async def apply_update(
 
     The memory traffic is the minimum for any update: gradients are read, and parameters and state are read and written.
     Dummy matrices that only pad the batch are excluded. The optimizer itself records any compute beyond its per-element
-    FLOPs (:attr:`Rule.operations`). With a ``donation``, ``x`` and ``state`` may be overwritten.
+    FLOPs (:attr:`Rule.operations`). With a ``donation``, ``x``, ``grad`` and ``state`` may be overwritten.
 
     Raises:
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.meta_tensor_branching import decide
-from simdist.linalg.zero_padding import pad_batch
+from simdist.linalg.zero_padding import map_batch, pad_batch
 from simdist.optimizers.base import MeshShape, Rule, Stack
 from simdist.optimizers.tensor_slices import TensorSlices
 from simdist.program import Worker
@@ -34,6 +34,8 @@ class ParameterInfo(Protocol):
 
 #: Maps a parameter name to its weight decay, or to None for the optimizer's default.
 WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
+#: The allocator maps buffers of this size anyway.
+_MAPPED_STACK_BYTES = 32 * 2**20
 
 
 # For earlier releases, compat/legacy_mixins.py wraps the constructor.
@@ -82,6 +84,16 @@ class Assignment:
         else:
             stacked = torch.stack(values, dim)
         return pad_batch(stacked, dim, self.stack.count)
+
+    def _map_stack(self, like: Tensor) -> Tensor | None:
+        """Return a lazily allocated :meth:`joined` of zeros, if many stacked workers make each shard ``like`` large."""
+        if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
+            return None
+        if like.nbytes * len(self.parameters) < _MAPPED_STACK_BYTES:
+            return None
+        shape = list(like.shape)
+        shape.insert(-len(self.shape), self.stack.count)
+        return map_batch(shape, like.dtype, len(self.parameters))
 
     def parted(self, x: Tensor) -> dict[str, Tensor]:
         """Split a stack into this worker's shard of each parameter; the inverse of :meth:`joined`."""

@@ -179,6 +179,27 @@ class Layout:
         """Stack same-shape shards into zero-padded ``[..., parameters, rows, ...]`` tensors for the optimizers."""
         return [assignment.joined(local) for assignment in self.assignments]
 
+    def _move_to_stacks(self, local: Values) -> list[Tensor]:
+        """Return :meth:`stack` and empty ``local``.
+
+        A cohort holds gradients for each replica if the replicas differ. Moving them in their own order frees each
+        unit's buffer as the stacks fill, so that there are never two copies of all.
+        """
+        stacks = []
+        targets: Values = {}
+        for assignment in self.assignments:
+            mapped = assignment._map_stack(local[assignment.parameters[0]])
+            if mapped is None:
+                stacks.append(assignment.joined(local))
+            else:
+                stacks.append(mapped)
+                targets |= assignment.parted(mapped)
+        for name in list(local):
+            if name in targets:
+                targets[name].copy_(local[name])
+            del local[name]
+        return stacks
+
     def unstack(self, stacked: Iterable[Tensor]) -> Values:
         """Split optimizer stacks into local shards ``[..., rows, ...]``, keyed by parameter name."""
         local: Values = {}

@@ -425,9 +425,7 @@ async def update_stacks(
     closure: Closure | None,
 ) -> tuple[list[Tensor], list[Any]]:
     """Return the new parameters and optimizer states, given the gradients ``reduced``, which this empties."""
-    stacked = layout.stack(reduced)
-    # Free the unstacked gradients early: a cohort holds a copy for each replica if the replicas differ.
-    reduced.clear()
+    stacked = layout._move_to_stacks(reduced)
 
     def named(a: Assignment) -> Worker:
         # Diagnostics cover only matrices that are split across all shards.
@@ -436,7 +434,7 @@ async def update_stacks(
 
     states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)
     updates = [
-        apply_update(a, x, grad, rule, job.lr(a.rule, step), named(a), select_donation(donation, a, x, reached))
+        apply_update(a, x, grad, rule, job.lr(a.rule, step), named(a), select_donation(donation, a, grad, reached))
         for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)
     ]
     del stacked

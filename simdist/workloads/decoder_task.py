@@ -52,6 +52,7 @@ class BaseDecoderTask(Task):
         self._context = len(self._tables[dtype].mask)
         self._text: WindowSampler | None = None
         self.data_hash, self.validation = "none (plan)", []
+        self.validates_safely = type(self).__module__.startswith("simdist.")
         self.samples_per_step = stream_shape[0] * self._context
         self.units = self._build_units(root, blocks)
 

@@ -12,8 +12,9 @@ import simdist
 from simdist.engines import block_collectives
 from simdist.errors import RunError
 from simdist.linalg import blockwise, zero_padding
-from simdist.optimizers import adamw_kernel
+from simdist.optimizers import adamw_kernel, param_groups
 from simdist.optimizers.adamw import AdamWBase
+from simdist.optimizers.low_rank.variant import LowRankVariant
 from simdist.parallelism import layout
 from simdist.schedules.every_step import EveryStep, EveryStepProgram
 from simdist.workloads.module_adapter import initial_values, module_task, param_swap, tied_embeddings
@@ -36,6 +37,7 @@ BASE = {
     "optimizer": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1},
 }
 ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 2}}
+BYTE_GPT = {"name": "byte_gpt", "width": 16, "depth": 1, "context": 8, "batch": 1, "validation_batches": 1}
 CHANGES = {
     "adamw": {},
     "bfloat16": {"dtype": "bfloat16"},
@@ -52,6 +54,9 @@ CHANGES = {
     "averaged_residual": {"optimizer": {"name": "dion", "lr": 0.02, "rank": 2, "average_buffers_every": 2}},
     "decayed_residual": {"optimizer": {**ORTH_DION["optimizer"], "beta": 0.9, "weight_decay": 0.1}},
     "lossy_factors": {**ORTH_DION, "wire": {"factors": "sign"}},
+    "own_residual": {"optimizer": {**ORTH_DION["optimizer"], "cleared": "own", "form": "momentum"}},
+    "factor_codec": {"optimizer": {**ORTH_DION["optimizer"], "factor_codec": "int4"}},
+    "unsharded_factors": {**ORTH_DION, "mesh": {"replicas": 3}},
     "transposed": {"optimizer": {"name": "dion", "lr": 0.02, "rank": 2}, "mesh": {"replicas": 4}},
 }
 
@@ -63,6 +68,7 @@ def train(folder, **changes):
 def lower_thresholds(monkeypatch, block=5):
     monkeypatch.setattr(blockwise, "BLOCK_ELEMENTS", block)
     monkeypatch.setattr(zero_padding, "MIN_PADDING_BYTES", 1)
+    monkeypatch.setattr(param_groups, "_MAPPED_STACK_BYTES", 1)
     monkeypatch.setattr(layout, "_LARGE_PARAMETER", 1)
     monkeypatch.setattr(param_swap, "MIN_SHARED_ELEMENTS", 1)
     monkeypatch.setattr(initial_values, "MIN_OFFLOADED_BYTES", 1)
@@ -99,6 +105,13 @@ def test_failure_during_an_in_place_update_saves_no_partial_state(tmp_path, monk
         with pytest.raises(RunError):
             train(tmp_path / "failed")
     assert simdist.resume(tmp_path / "failed", progress=False).summary["params_sha256"] == expected
+
+
+def test_stacked_replicas_update_their_residuals_in_place(tmp_path, monkeypatch):
+    lower_thresholds(monkeypatch)
+    monkeypatch.delattr(LowRankVariant, "compute_residual")
+    run = train(tmp_path, engine={"name": "stacked"}, evaluation={"every": 0}, **ORTH_DION, workload=BYTE_GPT)
+    assert run.summary["status"] == "done"
 
 
 class ComparingProgram(EveryStepProgram):

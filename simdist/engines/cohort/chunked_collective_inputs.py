@@ -14,8 +14,8 @@ from torch import Tensor
 
 T = TypeVar("T")
 
-#: Target size of one piece in bytes. Pieces much larger than the CPU cache are no faster.
-PIECE_BYTES = 64 * 2**20
+#: Target size of one piece in bytes. Larger pieces leave the CPU cache, and the allocator maps new pages for each.
+PIECE_BYTES = 8 * 2**20
 
 
 @dataclass(frozen=True, eq=False)

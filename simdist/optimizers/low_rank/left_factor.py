@@ -107,4 +107,6 @@ async def compute_left_factor(
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
     """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
+    if 2 * filled > m.shape[-3]:  # multiplying a few zeros is faster than copying the others into a padded result
+        return m.mT @ basis
     return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

@@ -301,7 +301,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Diagnostics read M after the step, and replicas share an averaged residual.
         if self._has_step_hooks() or worker.measures or self.average_buffers_every or self._needs_transpose(stack):
             return None
-        if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in (x, grad, state.buffer)):
+        if not all(t.dtype == x.dtype and t.is_contiguous() for t in (x, grad, state.buffer)):
+            return None
+        # Stacked replicas that exchange factors have their own gradients, and share one copy of the weights.
+        shares_weights = self.syncs_replicas(stack.shape, stack.mesh) and x.ndim > 3 and x.shape[1:] == grad.shape[1:]
+        if not (shares_weights or x.shape == grad.shape == state.buffer.shape):
             return None
         return (await self._step(stack, x, grad, state, lr, worker, in_place=True))[1]
 
@@ -321,9 +325,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         filled = len(stack.names)
 
         # Step 1: M = G + R.
-        accumulated = _add_residual(grad, state.buffer, filled, in_place)
-        kept_grad = grad if self.keeps_gradient or worker.measures else None
         nonzero = skip_padding(mark_nonzero_matrices, filled, [grad])[..., 0, 0]
+        kept_grad = grad if self.keeps_gradient or worker.measures else None
+        accumulated = _add_residual(grad, state.buffer, filled, in_place)
         del grad
 
         # Steps 2 to 5: the power iteration, with all of its collectives.
@@ -363,9 +367,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def _advance_residual(
         self, stack: Stack, worker: Worker, seen: StepIntermediates, state: Any, in_place: bool
     ) -> Any:
-        if in_place:  # M is in the state's own buffer
-            skip_padding(self.plan().overwrite_residual, len(stack.names), [seen.gathered, seen.captured])
-            return state
+        if in_place:
+            terms = seen.gathered, seen.captured
+            return state._replace(buffer=skip_padding(self.plan().overwrite_residual, len(stack.names), terms))
         state = await self.feed_back(stack, worker, seen, state)
         if self._should_average_buffers(stack, int(state.step) + 1):
             state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
@@ -422,6 +426,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
 
 def _add_residual(grad: Tensor, residual: Tensor, filled: int, in_place: bool) -> Tensor:
-    if in_place:
-        return skip_padding(Tensor.add_, filled, [residual, grad])
-    return skip_padding(torch.add, filled, [grad, residual])
+    if not in_place:
+        return skip_padding(torch.add, filled, [grad, residual])
+    # Before their first step, stacked replicas share one residual.
+    terms = (residual, grad) if residual.shape == grad.shape else (grad, residual)
+    return skip_padding(Tensor.add_, filled, terms)
