@@ -1,4 +1,4 @@
-"""Evaluation of elementwise formulas block by block, so that their temporaries stay in the CPU cache."""
+"""Evaluation of formulas block by block, so that their temporaries stay in the CPU cache."""
 
 from __future__ import annotations
 
@@ -40,6 +40,19 @@ def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor)
         for result, part in zip(results, parts, strict=True):
             result[block] = part
     return results
+
+
+def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
+    """Return ``a @ b`` for batches ``[replicas or 1, ..., matrices, rows, columns]``, a few replicas at a time.
+
+    If the replicas share ``b``, ``torch.matmul`` would copy it for each of them.
+    """
+    is_shared = a.ndim == b.ndim > 3 and b.shape[0] == 1 < a.shape[0]
+    # Several threads multiply a batch of one by another kernel, which rounds differently.
+    if not (is_shared and has_blocks(a) and prod(a.shape[1:-2]) > 1):
+        return a @ b
+    replicas = max(1, 4 * BLOCK_ELEMENTS // a[0].numel())
+    return torch.cat([part @ b for part in a.split(replicas)])
 
 
 def iter_blocks(shape: Sequence[int]) -> Iterator[tuple[int | slice, ...]]:

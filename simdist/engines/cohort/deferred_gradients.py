@@ -66,6 +66,13 @@ class DeferredValue:
         """
         return self.owner.compute_sum(self, request, coder_for)
 
+    def release_sums(self) -> bool:
+        """Drop the cached sums if only one reduction was announced, and return whether the caller now owns its sum."""
+        is_single_use = isinstance(self.use, (Reduce, ReduceScatter))
+        if is_single_use:
+            self.sums.clear()
+        return is_single_use
+
     def realize(self) -> Tensor:
         """Materialize the per-worker values, ``[replicas, shards, ...]``."""
         return self.owner.materialize(self)

@@ -94,7 +94,7 @@ class StackedResolver(Resolver):
         if isinstance(x, DeferredValue):
             if isinstance(request, (Reduce, ReduceScatter)) and x.own is None:
                 summed, sent = x.sum_for(request, self.coder_for)
-                return self._reduced(request, summed.to(x.dtype), coder, axis), sent
+                return self._reduced(request, summed.to(x.dtype), coder, axis, in_place=x.release_sums()), sent
             x = x.realize()
         if isinstance(request, (Reduce, ReduceScatter)):
             contribution, sent = coder.contribution(x, members)
@@ -114,9 +114,11 @@ class StackedResolver(Resolver):
             return stacked_gather(decoded, request.dim, size, axis), sent
         return decoded.narrow(axis, request.root if decoded.shape[axis] > 1 else 0, 1), sent
 
-    def _reduced(self, request: Reduce | ReduceScatter, total: Tensor, coder: RequestCodec, axis: int) -> Tensor:
+    def _reduced(
+        self, request: Reduce | ReduceScatter, total: Tensor, coder: RequestCodec, axis: int, in_place: bool = False
+    ) -> Tensor:
         if request.mean:
-            total = total / request.axis.size
+            total = total.div_(request.axis.size) if in_place else total / request.axis.size
         if isinstance(request, ReduceScatter):
             return stacked_chunks(total, request.dim, request.axis.size, axis)
         return coder.finalize_sum(total, lead=2)

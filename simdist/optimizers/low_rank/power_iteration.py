@@ -46,6 +46,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
+from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
 from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
@@ -344,7 +345,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Step 7: R <- keep M - clear W U^T.
         cleared = sent
         if cleared is None:
-            cleared = w if self.cleared == "average" else accumulated @ u
+            cleared = w if self.cleared == "average" else multiply_blockwise(accumulated, u)
         captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         extra_metrics = self.noted(stack, state)
@@ -414,15 +415,21 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         )
         # Step 4: W = M U. Rows stay sharded; replicas that exchange factors average W.
         await record_compute(worker, "W", self.multiplies_in(accumulated), matmul)
-        w = skip_padding(torch.matmul, len(stack.names), [accumulated], u)
+        project = partial(_project, len(stack.names))
         sent = None
         if exchange is not None:
-            w, sent = await exchange("W", w)
+            w, sent = await exchange("W", project(accumulated, u))
         elif compressed:
-            w = await worker.mesh.replicas.mean(w, part="W")
+            w = await worker.mesh.replicas.mean(worker.ops.lazily(project, accumulated, u), part="W")
+        else:
+            w = project(accumulated, u)
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await record_compute(worker, "right factor", dtype, *cost)
         return u, w, sent, await right.apply(w, state.basis, setting)
+
+
+def _project(filled: int, accumulated: Tensor, u: Tensor) -> Tensor:
+    return skip_padding(multiply_blockwise, filled, [accumulated], u)
 
 
 def _add_residual(grad: Tensor, residual: Tensor, filled: int, in_place: bool) -> Tensor:
