@@ -5,6 +5,7 @@ Writes all samples to ``results.json``, and from them the tables and figure of `
 
     python -m analysis.benchmarks                      # all cases, about an hour on 2 idle cores
     python -m analysis.benchmarks --only step_time     # rerun one case and keep the other results
+    python -m analysis.benchmarks --rows "4 ranks"     # rerun the rows that contain this text, with their peers
     python -m analysis.benchmarks --report             # tables and figure from saved results
     python -m analysis.benchmarks --quick --out DIR    # smoke test at tiny sizes
     python -m analysis.benchmarks --make-flower        # first create Flower's environment (build/flower)
@@ -37,6 +38,7 @@ def parser() -> argparse.ArgumentParser:
     """Build the argument parser."""
     found = argparse.ArgumentParser(prog="python -m analysis.benchmarks", description=(__doc__ or "").splitlines()[0])
     found.add_argument("--only", action="append", metavar="CASE", help="measure this case only (may be repeated)")
+    found.add_argument("--rows", action="append", metavar="TEXT", help="measure only the rows that contain this text")
     found.add_argument("--quick", action="store_true", help="a smoke run with tiny sizes, into --out")
     found.add_argument("--report", action="store_true", help="measure nothing; rewrite the page from results.json")
     found.add_argument("--out", type=Path, help="another folder for results.json, the figure and a copy of the page")
@@ -60,6 +62,33 @@ def chosen(size: Size, only: list[str] | None) -> dict[str, Case]:
     if unknown:
         sys.exit(f"--only: got {', '.join(unknown)}; expected some of {', '.join(cases)}")
     return {name: cases[name] for name in only or cases}
+
+
+def select_rows(cases: dict[str, Case], texts: list[str]) -> dict[str, Case]:
+    """Return the cases reduced to the rows that contain one of ``texts``, and to the sides that those need.
+
+    Raises:
+        SystemExit: if no row matches.
+    """
+    selected = {}
+    for name, case in cases.items():
+        questions = tuple(one for one in case.questions if any(text in one.what for text in texts))
+        needed = {side for one in questions for side in (one.side, one.peer)}
+        sides = tuple(side for side in case.sides if side.name in needed)
+        if questions:
+            selected[name] = dataclasses.replace(case, questions=questions, sides=sides)
+    if not selected:
+        sys.exit(f"--rows: got {', '.join(texts)}; expected part of a row of docs/benchmarks.md")
+    return selected
+
+
+def merge_rows(saved: dict[str, Any], entry: dict[str, Any]) -> dict[str, Any]:
+    """Return a case's ``saved`` results with the rows of ``entry``, which keep their own machine and samples."""
+    origin = {key: value for key, value in entry.items() if key not in ("findings", "says")}
+    rows = {row["what"]: row for row in saved["findings"]}
+    rows |= {row["what"]: {**row, "origin": origin} for row in entry.get("findings", ())}
+    failed = {side: why for side, why in saved["failed"].items() if side not in entry.get("sides", ())}
+    return {**saved, "findings": [*rows.values()], "failed": failed | entry.get("failed", {})}
 
 
 def entry_of(case: Case, sampler: Sampler, console: Console) -> dict[str, Any]:
@@ -143,9 +172,12 @@ def print_case(results: dict[str, Any], name: str, console: Console) -> None:
 def measure(
     given: argparse.Namespace, size: Size, folder: Path, before: dict[str, Any] | None, console: Console
 ) -> dict[str, Any]:
-    """Measure the selected cases and save after each. With --only, other cases keep their saved results."""
+    """Measure the selected cases and save after each. With --only or --rows, the rest keeps its saved results."""
     cases = chosen(size, given.only)
-    kept = before["cases"] if before is not None and given.only and before["quick"] == size.quick else {}
+    if given.rows:
+        cases = select_rows(cases, given.rows)
+    is_partial = given.only or given.rows
+    kept = before["cases"] if before is not None and is_partial and before["quick"] == size.quick else {}
     order = list(all_cases(size))
     # Read the revision once, because saving results changes the working tree.
     origin = {**stamp(), "machine": machine()}
@@ -154,7 +186,8 @@ def measure(
         if given.rounds is not None:
             sides = tuple(dataclasses.replace(side, once=False) for side in case.sides)
             case = dataclasses.replace(case, rounds=given.rounds, sides=sides)
-        kept[name] = {"says": case.says, **origin, **entry_of(case, sampler, console)}
+        entry = {"says": case.says, **origin, **entry_of(case, sampler, console)}
+        kept[name] = merge_rows(kept[name], entry) if given.rows and "findings" in kept.get(name, ()) else entry
         results = {"quick": size.quick, "cases": {known: kept[known] for known in order if known in kept}}
         save(folder, results)
         write_page(folder, results)

@@ -59,14 +59,17 @@ def format_table(cases: Mapping[str, Any], names: Sequence[str]) -> str:
 def describe_hardware(cases: Mapping[str, Any]) -> str:
     """Describe when and where the cases were measured, naming them if that differs."""
     groups: dict[str, list[str]] = {}
-    for name, entry in cases.items():
+    origins = {f"`{name}`": entry for name, entry in cases.items()}
+    for entry in cases.values():
+        origins |= {f'the row "{row["what"]}"': row["origin"] for row in entry.get("findings", ()) if "origin" in row}
+    for name, entry in origins.items():
         machine = entry["machine"]
         description = (
             f"Measured on {entry['date'][:10]} with {machine['cpus']} CPUs ({machine['processor']}), "
             f"{machine['memory_bytes'] / 1e9:.0f} GB of memory, Python {machine['python']} and "
             f"torch {machine['versions']['torch']}"
         )
-        groups.setdefault(description, []).append(f"`{name}`")
+        groups.setdefault(description, []).append(name)
     lines = [f"{text}: {', '.join(names)}." if len(groups) > 1 else f"{text}." for text, names in groups.items()]
     return textwrap.fill(" ".join(lines), 120, break_on_hyphens=False)
 

@@ -306,6 +306,7 @@ def test_full_run_saves_each_case_and_continues_after_failures(tmp_path: Path, m
         (["--quick"], "--out"),
         (["--rounds", "0"], "--rounds"),
         (["--only", "nonsense"], "step_time"),
+        (["--rows", "nonsense"], "--rows"),
         (["--report", "--out", "/nowhere"], "results.json"),
     ],
 )
@@ -327,6 +328,21 @@ def test_only_option_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest
     assert cases["some"]["findings"][0]["metrics"]["Step"]["ratios"] == [1.5] * 3
     assert cases["some"]["machine"] == measuring.machine()
     assert re.search("`some`.*another.*`gpu`", describe_hardware(cases), re.DOTALL)
+
+
+def test_rows_option_replaces_only_the_matching_rows(tmp_path, monkeypatch):
+    case = timed_case()
+    other = replace(case.questions[0], what="other row", side="unneeded")
+    unneeded = script("unneeded", said(step_seconds=[1, 1, 1], peak_rss_bytes=1))
+    case = replace(case, sides=(*case.sides, unneeded), questions=(*case.questions, other), rounds=1)
+    monkeypatch.setattr(benchmarks, "all_cases", lambda size: {"some": case})
+    assert main(["--quick", "--out", str(tmp_path)]) == 0
+    before = benchmarks.load(tmp_path)["cases"]["some"]["findings"]
+    assert main(["--quick", "--out", str(tmp_path), "--rounds", "2", "--rows", case.questions[0].what]) == 0
+    measured, kept = benchmarks.load(tmp_path)["cases"]["some"]["findings"]
+    assert kept == before[1]
+    assert measured["metrics"]["Step"]["ratios"] == [1.5] * 2
+    assert "unneeded" not in measured["origin"]["sides"]
 
 
 @pytest.fixture
