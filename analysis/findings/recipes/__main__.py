@@ -1,38 +1,41 @@
-"""Run the compression recipe study on one core, for about six hours. Repeat the command to resume.
+"""Run the compression recipe study on one core, for about four hours. Repeat the command to resume.
 
-Usage: ``python -m analysis.findings.recipes [--quick]``
+Usage: ``python -m analysis.findings.recipes [--quick | --report]``
 
-Each arm is a study folder below ``--out``. Its ``results`` folder gets each arm's CSV files as the arm finishes, and at
-the end ``tables.md``, ``recipes.png`` and ``plans.csv``, which has the front's step times at real size.
+Each arm is a study folder below ``--out``. When all have finished, their results replace the files beside this one:
+
+- ``budgets.csv``: a row per arm, seed, budget and bandwidth (see :mod:`analysis.findings.token_budgets.arms`).
+- ``tuning.csv``: a row per tuning trial.
+- ``one_site.csv``: the exact arms' seconds per step on one site.
+- ``plans.csv``: step times at real size (see :mod:`analysis.findings.recipes.real_size`).
+
+``--report`` only rewrites ``tables.md`` and the manual's figure from these files.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Iterator, Sequence
-from itertools import product
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pandas as pd
 
-import simdist
-from analysis.findings.recipes import design, outcomes
+from analysis.findings.recipes import design, outcomes, real_size
+from analysis.findings.recipes.figure import draw_figure
 from analysis.findings.token_budgets.arms import run_arm
 from simdist.runs.estimate.one_site_run import plan_one_site
 from simdist.scenario.overrides import override
 from simdist.studies.loading import apply_quick_overrides
-from simdist.workloads.presets import presets
 
-MODELS = ("llama3.2-1b", "llama3-8b")
-LINKS = ("100Mbit/s,30ms", "1Gbit/s,30ms", "10Gbit/s,30ms", "100Gbit/s,30ms")
+HERE = Path(__file__).parent
+FIGURE = HERE.parents[2] / "docs" / "images" / "recipes.png"
 
 
-def train_arms(out: Path, quick: bool) -> tuple[pd.DataFrame, dict[str, float]]:
-    """Run or resume all arms, and return their rows and the exact arms' seconds per step on one site."""
+def train_arms(out: Path, results: Path, quick: bool) -> None:
+    """Run or resume all arms below ``out``, and write all CSV files but the plans' to ``results``."""
     folders: dict[str, Path] = {}
-    alone = {}
+    alone = []
     for label, arm in design.build_arms().items():
         inherited = {}
         if arm.parent is not None:
@@ -43,45 +46,39 @@ def train_arms(out: Path, quick: bool) -> tuple[pd.DataFrame, dict[str, float]]:
         folders[label] = run_arm(study, label, out, out / "results", parallel=1)
         if label in design.EXACT:
             _, seconds = plan_one_site(override(study.base, arm.settings))
-            alone[label] = seconds[-1] / study.base.steps
+            alone.append({"method": label, "step_seconds": seconds[-1] / study.base.steps})
         print(f"{label}: wrote {folders[label]}", flush=True)
-    return pd.concat([pd.read_csv(folder / "budgets.csv") for folder in folders.values()], ignore_index=True), alone
+    for name in ("budgets.csv", "tuning.csv"):
+        files = [folder / name for folder in folders.values() if (folder / name).exists()]
+        pd.concat(map(pd.read_csv, files)).to_csv(results / name, index=False)
+    pd.DataFrame(alone).to_csv(results / "one_site.csv", index=False, float_format="%.7g")
 
 
-def plan_arms(labels: Sequence[str], quick: bool) -> Iterator[dict[str, Any]]:
-    """Yield the plan of each arm on two sites of eight H100s, and of the exact arms on one."""
-    for name in MODELS:
-        model = presets.get(name).model
-        arms = design.build_arms(model.width, model.tied)
-        for label, link in (*product(labels, LINKS[:1] if quick else LINKS), *product(design.EXACT, [None])):
-            settings = {**arms[label].settings, "wire.grads": "bf16", **({"workload.depth": 1} if quick else {})}
-            # One site takes the same global batch.
-            plan = simdist.plan(name, settings | {"accumulate": 1 if link else 2}, sites=2 if link else 1, link=link)
-            yield {
-                "model": name,
-                "method": label,
-                "link": link or outcomes.ALONE,
-                "step_seconds": plan.step_seconds,
-                "slow_link_bytes": plan.bottleneck_bytes_per_step,
-                "fits": plan.memory.fits(),
-            }
+def plan_front(results: Path, quick: bool) -> None:
+    """Plan the baseline, MuLoCo and the recipes on the front at real size, and write ``plans.csv``."""
+    endings = outcomes.summarize_endings(pd.read_csv(results / "budgets.csv"))
+    labels = [design.BASELINE, design.LOCAL, *endings.index[endings.front | endings.recipe_front]]
+    plans = real_size.plan_arms([*dict.fromkeys(labels)], quick)
+    pd.DataFrame(plans).to_csv(results / "plans.csv", index=False, float_format="%.7g")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Train, tabulate, draw and plan."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    """Train, plan, tabulate and draw."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, help="by default runs/recipes, or runs/recipes-quick")
-    parser.add_argument("--quick", action="store_true", help="a smoke test of four steps, whose figures mean nothing")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--quick", action="store_true", help="a smoke test of four steps, whose files stay below --out")
+    mode.add_argument("--report", action="store_true", help="train and plan nothing")
     options = parser.parse_args(arguments)
     out = options.out or Path("runs/recipes-quick" if options.quick else "runs/recipes")
-    results = out / "results"
-    runs, alone = train_arms(out, options.quick)
-    (results / "tables.md").write_text("\n\n".join(outcomes.build_paragraphs(runs, alone)) + "\n", encoding="utf-8")
-    outcomes.draw_figure(runs, alone, results / "recipes.png")
-    endings = outcomes.summarize_endings(runs)
-    labels = [*dict.fromkeys([design.BASELINE, design.LOCAL, *endings.index[endings.front]])]
-    pd.DataFrame(plan_arms(labels, options.quick)).to_csv(results / "plans.csv", index=False, float_format="%.7g")
-    print(f"Results: {results}")
+    folder = out / "results" if options.quick else HERE
+    if not options.report:
+        train_arms(out, folder, options.quick)
+        plan_front(folder, options.quick)
+    results = outcomes.StudyResults.read(folder)
+    (folder / "tables.md").write_text(outcomes.format_tables(results), encoding="utf-8")
+    draw_figure(results, folder / FIGURE.name if options.quick else FIGURE)
+    print(f"Tables: {folder / 'tables.md'}")
 
 
 if __name__ == "__main__":

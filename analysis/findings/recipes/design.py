@@ -13,6 +13,8 @@ STEPS = 1440
 TRIALS_PER_KEY = 4
 BASELINE = "AdamW"
 LOCAL = "MuLoCo"
+#: Starts the label of every recipe.
+RECIPE = "Orth-Dion"
 #: Arms whose losses are also those of one site at the same global batch.
 EXACT = (BASELINE, "Muon")
 BANDWIDTHS = [*(f"{rate}Mbit/s" for rate in (1, 3, 10, 30, 100, 300)), "1Gbit/s", "10Gbit/s"]
@@ -87,7 +89,7 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
                 "optimizer": {**shared, "name": "orth_dion", "form": "momentum", **factors},
                 "compression.replicas": {"groups": groups} if any(groups.values()) else None,
             }
-            label = f"Orth-Dion d/{divisor}, {bits}-bit{' EF' if feedback else ''}, {table} tables"
+            label = f"{RECIPE} d/{divisor}, {bits}-bit{' EF' if feedback else ''}, {table} tables"
             arms[label] = Arm(settings, {} if parent else _MATRIX_GRID, parent)
             parent = parent or label
     return arms

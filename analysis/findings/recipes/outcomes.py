@@ -1,31 +1,65 @@
-"""The registered tables and figure of the compression recipe study.
+"""The registered tables of the compression recipe study.
 
 ``runs`` has a row per method, seed, budget and bandwidth (:func:`analysis.findings.token_budgets.arms.tabulate_run`).
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
 
-from analysis.findings.recipes.design import BASELINE, LOCAL
+from analysis.findings.recipes.design import BASELINE, LOCAL, RECIPE
 from analysis.findings.recompute import rate, table
-from simdist.results.figures import style
+from analysis.findings.token_budgets.tables import format_seconds
 
 ALONE = "one site alone"
+#: The bandwidths in the tables of times, in bit/s.
+_SHOWN = (1e6, 1e7, 1e8, 1e9, 1e10, 1e11)
+
+
+class StudyResults(NamedTuple):
+    """The study's CSV files. ``alone`` has the exact methods' seconds per step on one site."""
+
+    runs: pd.DataFrame
+    tuning: pd.DataFrame
+    alone: dict[str, float]
+    plans: pd.DataFrame
+
+    @classmethod
+    def read(cls, folder: Path) -> StudyResults:
+        names = ("budgets", "tuning", "one_site", "plans")
+        runs, tuning, alone, plans = (pd.read_csv(folder / f"{name}.csv") for name in names)
+        return cls(runs, tuning, dict(zip(alone.method, alone.step_seconds, strict=True)), plans)
 
 
 def summarize_endings(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return each method's final losses and bytes, fewest bytes first. One that diverged is never on the front."""
+    """Return each method's final losses and bytes, fewest bytes first. One that diverged is never on a front.
+
+    The column ``front`` marks the front of all methods, and ``recipe_front`` that of Orth-Dion's recipes alone.
+    """
     last = runs[runs.steps == runs.steps.max()].drop_duplicates(["method", "seed"]).fillna({"val_loss": np.inf})
     endings = last.groupby("method").agg(
         loss=("val_loss", "mean"), low=("val_loss", "min"), high=("val_loss", "max"), sent=("slow_link_bytes", "mean")
     )
     endings = endings.sort_values(["sent", "loss"])
-    return endings.assign(front=endings.loss < endings.loss.cummin().shift(fill_value=np.inf))
+    recipes = endings.loss.where(endings.index.str.startswith(RECIPE), np.inf)
+    return endings.assign(front=_mark_front(endings.loss), recipe_front=_mark_front(recipes))
+
+
+def _mark_front(losses: pd.Series) -> pd.Series:
+    return losses < losses.cummin().shift(fill_value=np.inf)
+
+
+def find_best_recipe(endings: pd.DataFrame) -> str | None:
+    """Return the recipe with the fewest bytes that reaches the baseline's final loss on every seed."""
+    reaches = endings.index.str.startswith(RECIPE) & (endings.high <= endings.high[BASELINE])
+    return next(iter(endings.index[reaches]), None)
 
 
 def interpolate_times(runs: pd.DataFrame, alone: Mapping[str, float], target: float) -> pd.DataFrame:
@@ -34,78 +68,127 @@ def interpolate_times(runs: pd.DataFrame, alone: Mapping[str, float], target: fl
     Args:
         alone: The seconds per step on one site, by method. The fastest becomes the column :data:`ALONE`.
     """
+    one_site = count_steps(runs, target) * pd.Series(alone)
+    return _interpolate(runs, "seconds", target).assign(**{ALONE: one_site.min()})
+
+
+def count_steps(runs: pd.DataFrame, target: float) -> pd.Series:
+    """Return the geometric mean of the steps to a loss, for the methods that reach it on every seed."""
+    return _interpolate(runs, "steps", target).iloc[0]
+
+
+def _interpolate(runs: pd.DataFrame, column: str, target: float) -> pd.DataFrame:
     finished = runs.dropna(subset="val_loss").sort_values("steps")
-
-    def average(rows: pd.DataFrame) -> pd.DataFrame:
-        times = {
-            key: np.interp(-target, -one.val_loss.cummin(), one.seconds, right=np.nan)
-            for key, one in rows.groupby(["bandwidth", "seed", "method"])
-        }
-        return np.exp(np.log(pd.Series(times).unstack().dropna(axis=1)).groupby(level=0).mean())
-
-    one_site = average(finished.assign(seconds=finished.steps * finished.method.map(alone)))
-    return average(finished).assign(**{ALONE: one_site.min(axis=1)})
+    values = {
+        key: np.interp(-target, -one.val_loss.cummin(), one[column], right=np.nan)
+        for key, one in finished.groupby(["bandwidth", "seed", "method"])
+    }
+    return np.exp(np.log(pd.Series(values).unstack().dropna(axis=1)).groupby(level=0).mean())
 
 
-def build_paragraphs(runs: pd.DataFrame, alone: Mapping[str, float]) -> Iterator[str]:
-    """Yield the contents of ``tables.md``."""
-    endings = summarize_endings(runs)
+def describe_wins(own: pd.Series, rival: pd.Series | float | None) -> str:
+    """Return the bandwidths at which the times ``own`` are below those of a ``rival``, if that reaches the loss."""
+    if rival is None:
+        return "always"
+    leads = rival - own
+    parts = []
+    for (slow, before), (fast, after) in pairwise(leads.items()):
+        if (before > 0) != (after > 0):
+            # Times are close to linear in the inverse of the bandwidth.
+            inverse = 1 / slow + (1 / fast - 1 / slow) * before / (before - after)
+            parts.append(f"{'from' if after > 0 else 'below'} {rate(float(f'{1 / inverse:.2g}'))}")
+    return ", ".join(parts) or ("always" if leads.iloc[0] > 0 else "never")
+
+
+def format_tables(results: StudyResults) -> str:
+    """Return the contents of ``tables.md``."""
+    paragraphs = [
+        "# Tables of the compression recipe study",
+        "`python -m analysis.findings.recipes --report` writes this page from the CSV files beside it.",
+        *_describe_endings(results),
+        *_describe_times(results),
+        *_describe_plans(results),
+        *_describe_tuning(results.tuning),
+    ]
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def _describe_endings(results: StudyResults) -> Iterator[str]:
+    endings = summarize_endings(results.runs)
+    steps = results.runs.steps.max()
     rows = [
         [
             label,
             f"{x.loss:.3f} ({x.low:.3f} to {x.high:.3f})",
             f"{x.loss - endings.loss[BASELINE]:+.3f}",
-            f"{x.sent / 1e6:.3g}",
-            "yes" if x.front else "",
+            f"{x.sent / steps / 1e3:.1f} kB",
+            "of all" if x.front else "of recipes" if x.recipe_front else "",
         ]
         for label, x in endings.iterrows()
     ]
-    recipes = endings[endings.index.str.startswith("Orth-Dion") & (endings.high <= endings.high[BASELINE])]
-    yield "# Tables of the compression recipe study"
-    yield f"Recipe with the fewest bytes that reaches {BASELINE}'s loss: {next(iter(recipes.index), 'none')}."
-    yield table(["method", "final loss (seeds)", f"minus {BASELINE}'s", "slow-link MB", "on the front"], rows)
+    yield "## Final loss against bytes"
+    yield f"The fewest bytes at {BASELINE}'s loss, among recipes: {find_best_recipe(endings) or 'none'}."
+    yield table(["method", "final loss (seeds)", f"minus {BASELINE}'s", "slow link per step", "front"], rows)
+
+
+def _describe_times(results: StudyResults) -> Iterator[str]:
+    runs = results.runs
+    yield "## Time to a loss"
     yield "A method that is below a target at the smallest budget gets that budget's time, which is an upper bound."
     for steps, target in runs[runs.method == BASELINE].groupby("steps").val_loss.max()[::-1].items():
-        times = interpolate_times(runs, alone, target)
+        times = interpolate_times(runs, results.alone, target)
+        shown = times.loc[times.index.intersection(_SHOWN)]
         rows = [
-            [label, *(_list_wins(times, label, rival) for rival in (ALONE, LOCAL)), *map("{:.3g}".format, times[label])]
-            for label in times
+            [label, *_compare_with_rivals(times, label), *map(format_seconds, shown[label])]
+            for label in times.iloc[0].sort_values().index
         ]
-        yield f"## Seconds to {target:.3f}, {BASELINE}'s loss after {steps} steps"
-        yield table(["method", "beats one site at", f"beats {LOCAL} at", *map(rate, times.index)], rows)
-        yield f"Not reached on every seed: {'; '.join(endings.index.difference(times.columns)) or 'none'}."
+        missed = sorted(set(runs.method) - set(times.columns))
+        yield f"### To {target:.3f}, {BASELINE}'s loss after {steps} steps"
+        yield table(["method", "beats one site", f"beats {LOCAL}", *map(rate, shown.index)], rows)
+        yield "Not reached on every seed:" + ("\n\n" + "\n".join(f"- {one}" for one in missed) if missed else " none.")
 
 
-def _list_wins(times: pd.DataFrame, label: str, rival: str) -> str:
-    wins = times.index[times[label] < times.get(rival, np.inf)]
-    return "all" if len(wins) == len(times) else ", ".join(map(rate, wins)) or "none"
+def _compare_with_rivals(times: pd.DataFrame, label: str) -> list[str]:
+    return [
+        "" if label in (rival, ALONE) else describe_wins(times[label], times.get(rival)) for rival in (ALONE, LOCAL)
+    ]
 
 
-@style.with_style
-def draw_figure(runs: pd.DataFrame, alone: Mapping[str, float], file: Path) -> None:
-    """Plot final loss against slow-link bytes, and time to the baseline's loss against bandwidth."""
-    endings = summarize_endings(runs)
-    times = interpolate_times(runs, alone, endings.high[BASELINE])
-    figure, (first, left_out) = style.new_figure(5.5, 2)
-    figure.set_figwidth(10.0)
-    # The two panels have different y axes.
-    second = figure.add_subplot(1, 2, 2)
-    left_out.remove()
-    front = endings[endings.front]
-    first.plot(endings.sent, endings.loss, ".", color=style.GRAY)
-    first.step(front.sent, front.loss, where="post", color=style.GRAY)
-    named = endings[endings.front | ~endings.index.str.startswith("Orth-Dion")]
-    for label, look in style.line_styles([*named.index]).items():
-        if not label.startswith("Orth-Dion"):  # the styles repeat on a long front
-            first.annotate(label, (named.sent[label], named.loss[label]), xytext=(4, 4), textcoords="offset points")
-        first.plot(named.sent[label], named.loss[label], label=label, **look.keywords())
-        if label in times:
-            second.plot(times.index, times[label], **look.keywords())
-    second.axhline(times[ALONE].min(), label=ALONE, **style.ONE_SITE_LINE)
-    first.set(xscale="log", xlabel="Slow-link MB", ylabel="Final loss (nats per token)")
-    second.set(yscale="log", ylabel=f"Simulated seconds to {endings.high[BASELINE]:.3f}")
-    style.set_log_ticks(first.xaxis, *first.get_xlim(), lambda size: f"{size / 1e6:g}")
-    style.set_log_ticks(second.yaxis, *second.get_ylim(), style.plain_number)
-    style.set_bandwidth_axis(second, [*times.index])
-    figure.legend(loc="outside upper center", ncols=3)
-    figure.savefig(file, dpi=style.DPI, metadata={"Software": None})
+def _describe_plans(results: StudyResults) -> Iterator[str]:
+    steps = count_steps(results.runs, summarize_endings(results.runs).high[BASELINE])
+    yield "## Step times at real size"
+    yield (
+        "Each site has eight H100s and one replica. *Per token* compares step times. *To the loss* assumes that each\n"
+        f"method needs the share of {BASELINE}'s tokens that it needed on the small model."
+    )
+    for model, plans in results.plans.groupby("model", sort=False):
+        alone = plans[plans.latency.isna()].set_index("method").step_seconds
+        for latency, linked in plans.groupby("latency", sort=False):
+            seconds = linked.pivot(index="bandwidth", columns="method", values="step_seconds")
+            per_token = seconds.assign(**{ALONE: alone.min()})
+            to_loss = (seconds * steps).dropna(axis=1).assign(**{ALONE: (alone * steps).min()})
+            shown = seconds.loc[seconds.index.intersection(_SHOWN)]
+            rows = [
+                [
+                    x.method + ("" if x.fits else " (does not fit)"),
+                    f"{x.slow_link_bytes / 1e9:.3g} GB",
+                    *map(format_seconds, shown[x.method]),
+                    *_compare_with_rivals(per_token, x.method),
+                    *(_compare_with_rivals(to_loss, x.method) if x.method in to_loss else ["misses the loss"] * 2),
+                ]
+                for x in linked.drop_duplicates("method").sort_values("slow_link_bytes").itertuples()
+            ]
+            verdicts = [f"beats {who} {how}" for how in ("per token", "to the loss") for who in ("one site", LOCAL)]
+            yield f"### `{model}`, {latency} apart"
+            yield "One site alone: " + ", ".join(f"{name} {format_seconds(x)}" for name, x in alone.items()) + "."
+            yield table(["method", "slow link per step", *map(rate, shown.index), *verdicts], rows)
+
+
+def _describe_tuning(tuning: pd.DataFrame) -> Iterator[str]:
+    trials = tuning.groupby("method").size()
+    rows = []
+    for x in tuning[tuning.chosen].fillna({"not_bracketed": ""}).itertuples():
+        chosen = ", ".join(f"`{key}` {value:g}" for key, value in json.loads(x.settings).items())
+        rows.append([x.method, trials[x.method], chosen, x.not_bracketed])
+    yield "## Tuned settings"
+    yield table(["method", "trials", "chosen", "not bracketed"], rows)

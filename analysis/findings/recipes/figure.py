@@ -1,0 +1,68 @@
+"""The figure of the compression recipe study: final loss against bytes, and time to a loss against bandwidth."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from analysis.findings.recipes.design import BASELINE, RECIPE
+from analysis.findings.recipes.outcomes import (
+    ALONE,
+    StudyResults,
+    find_best_recipe,
+    interpolate_times,
+    summarize_endings,
+)
+from simdist.results.figures import style
+
+_BEST = style.LineStyle("#D55E00", "-", "o")
+_RECIPE_COLOR = "#E69F00"
+
+
+@style.with_style
+def draw_figure(results: StudyResults, file: Path) -> None:
+    """Draw both panels. The peers and the best recipe have the same look in each."""
+    endings = summarize_endings(results.runs)
+    endings["sent"] /= results.runs.steps.max()
+    peers = [label for label in results.runs.method.unique() if not label.startswith(RECIPE)]
+    looks = dict(zip(peers, (look for look in style.LINE_STYLES if look.color != _BEST.color), strict=False))
+    if (best := find_best_recipe(endings)) is not None:
+        looks[best] = _BEST
+    figure = Figure(figsize=(10.0, 4.8), layout="constrained")
+    left, right = figure.subplots(1, 2)
+    _draw_front(left, endings, looks)
+    _draw_times(right, interpolate_times(results.runs, results.alone, endings.high[BASELINE]), looks)
+    right.set_ylabel(f"Simulated seconds to {BASELINE}'s final loss")
+    figure.legend(loc="outside upper center", ncols=4)
+    figure.savefig(file, dpi=style.DPI, metadata={"Software": None})
+
+
+def _draw_front(axes: Axes, endings: pd.DataFrame, looks: dict[str, style.LineStyle]) -> None:
+    recipes = endings[endings.index.str.startswith(RECIPE)]
+    front = recipes[recipes.recipe_front]
+    axes.axhline(endings.high[BASELINE], **style.REFERENCE_LINE)
+    axes.plot(recipes.sent, recipes.loss, "o", color=_RECIPE_COLOR, markersize=3.5, label=f"{RECIPE}'s recipes")
+    axes.step(front.sent, front.loss, where="post", color=_RECIPE_COLOR, linewidth=1.0)
+    axes.vlines(recipes.sent, recipes.low, recipes.high, color=_RECIPE_COLOR, linewidth=0.6)
+    for label, look in looks.items():
+        x = endings.loc[label]
+        axes.vlines(x.sent, x.low, x.high, color=look.color, linewidth=0.9)
+        axes.plot(x.sent, x.loss, label=label, **look.keywords())
+        name = "best recipe" if label.startswith(RECIPE) else label
+        axes.annotate(name, (x.sent, x.loss), xytext=(0, 9), textcoords="offset points", ha="center")
+    axes.set(xscale="log", xlabel="Slow-link kB per step", ylabel="Final loss (nats per token)")
+    axes.margins(x=0.1)
+    style.set_log_ticks(axes.xaxis, *axes.get_xlim(), lambda size: f"{size / 1e3:g}")
+
+
+def _draw_times(axes: Axes, times: pd.DataFrame, looks: dict[str, style.LineStyle]) -> None:
+    for label, look in looks.items():
+        if label in times:
+            axes.plot(times.index, times[label], **look.keywords())
+    axes.axhline(times[ALONE].min(), label=ALONE, **style.ONE_SITE_LINE)
+    axes.set_yscale("log")
+    style.set_log_ticks(axes.yaxis, *axes.get_ylim(), style.plain_number)
+    style.set_bandwidth_axis(axes, [*times.index])
