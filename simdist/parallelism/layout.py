@@ -171,8 +171,13 @@ class Layout:
     def _shard(self, pieces: tuple[Piece, ...], full: Values, worker: Worker) -> Values:
         local = {}
         for piece in pieces:
-            chunks = piece.chunks(worker.ops.alike(full[piece.name]), piece._count_shards(self.mesh))
-            local[piece.name] = piece.local(piece._get_shard_axis(worker).share(chunks, -2).squeeze(-2))
+            x = worker.ops.alike(full[piece.name])
+            shards = piece._get_shard_axis(worker)
+            if x.is_cpu and shards.index is not None and self.is_large((piece,)):
+                chunk = piece._select_chunk(x, shards.index)
+            else:
+                chunk = shards.share(piece.chunks(x, piece._count_shards(self.mesh)), -2).squeeze(-2)
+            local[piece.name] = piece.local(chunk)
         return local
 
     def stack(self, local: Values) -> list[Tensor]:

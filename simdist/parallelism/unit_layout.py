@@ -79,6 +79,13 @@ class Piece:
         chunks: Tensor = flat.unflatten(-1, (shards, self.size))
         return chunks
 
+    def _select_chunk(self, x: Tensor, index: int) -> Tensor:
+        """Return one of :meth:`chunks`. Padding all of ``x`` for every worker would fragment the heap."""
+        flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
+        chunk = flat[..., index * self.size : (index + 1) * self.size]
+        missing = self.size - chunk.shape[-1]
+        return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
+
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
         """Write or ``add`` the result of :meth:`chunks` to ``out``, without a padded copy in between."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))

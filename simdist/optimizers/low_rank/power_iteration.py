@@ -234,7 +234,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         dtype = torch.bfloat16 if self.state_dtype == "bfloat16" else x.dtype
         basis = worker.mesh.shards.share(whole, dim=-2)[..., :: stack._slices]
         buffer = skip_padding(partial(torch.zeros_like, dtype=dtype), len(stack.names), [x])
-        return LowRankState(buffer, basis.to(dtype), step)
+        return LowRankState(buffer, basis.to(dtype, copy=True), step)  # a view would keep all of V on every worker
 
     def orient(self, stack: Stack) -> Stack:
         return stack.transposed() if self._needs_transpose(stack) else stack
