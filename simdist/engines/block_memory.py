@@ -19,10 +19,13 @@ from simdist.codecs.codec import Cast, Codec
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.collective_ops import Subtree, split_subtree
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
+from simdist.machine.allocator import release_freed_memory
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
 
 T = TypeVar("T")
+#: Computing this many bytes of gradients takes far longer than mapping the memory of their partial sums again.
+_RELEASE_AFTER_BYTES = 2**32
 
 
 class FlatParts:
@@ -88,11 +91,15 @@ class BlockMemory:
         self._coder_for = coder_for
         self._sums: dict[Hashable, RunningSum] = {}
         self._results: dict[int, tuple[Tensor, Any]] = {}
+        self._summed_bytes = 0
 
     def clear(self) -> None:
         """Drop all references, so that values live only as long as the workers use them."""
         self._sums.clear()
         self._results.clear()
+        if self._summed_bytes >= _RELEASE_AFTER_BYTES:
+            release_freed_memory()  # otherwise the update's buffers would come on top of the freed partial sums
+        self._summed_bytes = 0
 
     def apply_once(self, function: Callable[[Tensor], T], x: Tensor) -> T:
         """Return ``function(x)``, reusing the result of an earlier worker that passed the same tensor."""
@@ -129,6 +136,7 @@ class BlockMemory:
             return x
         group = self._mesh.group(request.axis.name, worker)
         rank = group.index(worker)
+        self._summed_bytes += x.nbytes if x.is_cpu else 0
         value, sent = coder.contribution(x.contiguous(), GroupRanks([rank]))
         total = self._sums.setdefault((key, group), RunningSum(x.shape, x.dtype, sent, {}))
         total.add(value, rank, len(group), owned and _only_casts(coder.codec))

@@ -48,4 +48,10 @@ def retain_freed_memory(enabled: bool = True) -> Iterator[None]:
         yield
     finally:
         _set_parameters(_USUAL)
+        release_freed_memory()
+
+
+def release_freed_memory() -> None:
+    """Return the pages of freed buffers to the kernel. This has no effect with another C library."""
+    if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
