@@ -54,6 +54,7 @@ from simdist.runs.estimate.remedies import MIN_SPEEDUP
 from simdist.runs.estimate.retiming import find_slow_link
 from simdist.runs.estimate.site_selection import has_unequal_sites
 from simdist.scenario import Scenario, Sweep
+from simdist.scenario.row_shares import ASSUMES
 from simdist.units import format_count, format_rate, format_size, format_time
 
 
@@ -275,13 +276,14 @@ def _describe_layouts(ranking: Ranking) -> list[str]:
 
 
 def _describe_traffic(ranking: Ranking) -> list[str]:
-    """Return the line on the rows' precision, and those on the rows whose slow-link bytes grow with the job."""
+    """Return the line on the rows' precision, and those on slow-link bytes that grow with the job or are assumed."""
     codecs = ranking.scenario.codecs
     lines = [f"Before compression, all rows send {codecs['grads']} gradients and {codecs['factors']} factors (wire.*)."]
     if growing := [one.candidate.label for one in _list_fitting(ranking) if _crosses_per_micro_batch(one.plan)]:
         lines.append(f"Slow-link bytes grow with the batch, because each micro-batch crosses: {'; '.join(growing)}")
     for method in _list_fitting(ranking):
-        lines += [f"{method.candidate.label}: {line}" for line in describe_factor_padding(method.plan)]
+        assumptions = [note for note in method.plan.notes if ASSUMES in note]
+        lines += [f"{method.candidate.label}: {line}" for line in (*describe_factor_padding(method.plan), *assumptions)]
     return lines
 
 

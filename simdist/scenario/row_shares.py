@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from simdist.schedules import Job
     from simdist.workloads.workload import ParamSpec
 
+#: Part of every note on an assumed share, by which a ranking finds them.
+ASSUMES = "this plan assumes"
+
 
 @cache
 def estimate_touched_share(rows: int, tokens: int) -> float:
@@ -41,7 +44,7 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
         if isinstance(method := chosen._select("replicas", param.name, param.role), aggregation.TouchedRows):
             shares[param.name], reason = _choose_share(scenario, job, method, param)
             share = f"{100 * shares[param.name]:g}%"
-            notes.append(f"{method.name}: this plan assumes that {share} of the rows of {param.name} are sent{reason}")
+            notes.append(f"{method.name}: {ASSUMES} that {share} of the rows of {param.name} are sent{reason}")
     return replace(job, compressions=replace(job.compressions, _row_shares=shares)), notes
 
 

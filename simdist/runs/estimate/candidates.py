@@ -52,6 +52,19 @@ _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 
 _MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
 _MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
 _ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
+# The best recipe of docs/findings/recipes.md.
+_INT4 = "int4(bucket=64)"
+_FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
+_FOUR_BIT_ORTH_DION = Candidate(
+    "Orth-Dion, 4-bit",
+    {
+        "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4},
+        "compression.replicas": {"groups": {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}},
+    },
+    "optimizer.rank_fraction",
+    _RANK_FRACTIONS,
+    study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
+)
 
 CANDIDATES = (
     Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
@@ -91,6 +104,7 @@ CANDIDATES = (
     ),
     Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
     Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
+    _FOUR_BIT_ORTH_DION,
 )
 #: A second label of the baseline when all methods send bf16, under which programs look it up.
 BF16_LABEL = "AdamW, bf16 gradients"
@@ -119,7 +133,9 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         global_batch: the baseline's tokens per step, from which the large-batch baseline is derived; None omits it.
     """
     mesh = scenario.mesh
-    yield from (candidate for candidate in CANDIDATES if mesh.replicas > 1 or not candidate.across_replicas)
+    for candidate in CANDIDATES:
+        if mesh.replicas > 1 or not candidate.across_replicas:
+            yield _adapt_tables(candidate, scenario) if candidate is _FOUR_BIT_ORTH_DION else candidate
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         accumulate -= accumulate % scenario.accumulate  # the shares stay whole examples
@@ -131,6 +147,14 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
         stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:
+    """Return the recipe with only the embedding's touched rows, if the model is known to have a separate head."""
+    if getattr(scenario.workload, "tied", True):
+        return candidate
+    groups = {"embedding": {"name": "touched_rows", "codec": _INT4}, "head": _FOUR_BIT_TABLE}
+    return replace(candidate, settings={**candidate.settings, "compression.replicas": {"groups": groups}})
 
 
 def list_bf16_baselines(candidates: Sequence[Candidate]) -> Iterator[Candidate]:

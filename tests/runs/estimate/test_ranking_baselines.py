@@ -29,6 +29,16 @@ def build_scenario(settings):
     return scenario
 
 
+@pytest.mark.parametrize("tied", [True, False])
+def test_four_bit_recipe_sends_touched_rows_only_beside_a_separate_head(tied, monkeypatch, tmp_path, capsys):
+    scenario = build_scenario({"workload.tied": tied})
+    chosen = [one for one in list_candidates(scenario) if one.label in ("AdamW", "Orth-Dion, 4-bit")]
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: chosen)
+    compare_command({"model": scenario}, None, None, tmp_path / "out", None)
+    stated = [line for line in capsys.readouterr().out.splitlines() if "of the rows of embed.weight" in line]
+    assert [line.partition(":")[0] for line in stated] == ([] if tied else ["Orth-Dion, 4-bit"])
+
+
 @pytest.mark.exhaustive(keep=["settings[13678]-"])
 @pytest.mark.parametrize(
     ("settings", "workers"),
