@@ -1,5 +1,6 @@
-"""The recipe study's arms are valid, and its outcomes follow from made-up losses."""
+"""The recipe study's arms are valid, and its tables and page follow from its CSV files."""
 
+import re
 from itertools import product
 
 import numpy as np
@@ -7,6 +8,10 @@ import pandas as pd
 import pytest
 
 from analysis.findings.recipes import design, outcomes
+from analysis.findings.recipes.__main__ import FIGURE, HERE
+from analysis.findings.recipes.figure import draw_figure
+from simdist.runs.estimate.candidates import list_candidates
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario.overrides import override
 
 
@@ -33,3 +38,40 @@ def test_front_and_times_leave_out_a_method_that_diverges_on_one_seed():
     assert [*endings.index[endings.front]] == ["Orth-Dion", "Muon"]
     times = outcomes.interpolate_times(runs, {"AdamW": 2, "Muon": 2}, 2.0)
     assert times.loc[1].to_dict() == pytest.approx({"AdamW": 18, "Muon": 13.5, "Orth-Dion": 5.25, outcomes.ALONE: 3})
+
+
+@pytest.mark.parametrize(
+    ("rival", "expected"),
+    [(6, "from 25 Mbit/s"), (1, "never"), (1000, "always"), (None, "always"), ([103, 13, 2, 2], "below 18 Mbit/s")],
+)
+def test_wins_solve_compute_plus_bits_over_bandwidth(rival, expected):
+    own = pd.Series({rate: 2 + 1e8 / rate for rate in (1e6, 1e7, 1e8, 1e9)})
+    assert outcomes.describe_wins(own, pd.Series(rival, own.index) if rival else None) == expected
+
+
+@pytest.mark.slow
+def test_tables_and_figure_are_built_from_the_csv_files(tmp_path):
+    results = outcomes.StudyResults.read(HERE)
+    assert results.runs.groupby("method").size().to_dict() == dict.fromkeys(design.build_arms(), 3 * 3 * 8)
+    assert outcomes.format_tables(results) == (HERE / "tables.md").read_text(encoding="utf-8")
+    draw_figure(results, tmp_path / "figure.png")
+    assert (tmp_path / "figure.png").stat().st_size
+
+
+def test_every_figure_of_the_page_is_in_the_tables():
+    page = (FIGURE.parents[1] / "findings" / "recipes.md").read_text(encoding="utf-8")
+    figures = re.compile(r"\d+\.\d{3}\b|\d[\d.]* (?:kB|GB|s|[MG]bit/s)\b")
+    quoted = set(figures.findall(page))
+    assert len(quoted) > 30
+    assert not quoted - set(figures.findall((HERE / "tables.md").read_text(encoding="utf-8")))
+
+
+@pytest.mark.parametrize("model", ["llama3.2-1b", "llama3-8b"])
+def test_rankings_plan_the_best_recipe(model):
+    (scenario,) = build_plan_scenarios(model, {"mesh.replicas": 2}, {}).values()
+    best = outcomes.find_best_recipe(outcomes.summarize_endings(pd.read_csv(HERE / "budgets.csv")))
+    arm = design.build_arms(scenario.workload.width, scenario.workload.tied)[best]
+    (candidate,) = (one for one in list_candidates(scenario) if one.label == "Orth-Dion, 4-bit")
+    measured, planned = (override(scenario, one.settings) for one in (arm, candidate))
+    assert planned.optimizer.model_dump(exclude={"auxiliary"}) == measured.optimizer.model_dump(exclude={"auxiliary"})
+    assert measured.compression.replicas.groups.items() <= planned.compression.replicas.groups.items()

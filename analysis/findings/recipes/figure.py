@@ -14,6 +14,7 @@ from analysis.findings.recipes.outcomes import (
     StudyResults,
     find_best_recipe,
     interpolate_times,
+    select_target,
     summarize_endings,
 )
 from simdist.results.figures import style
@@ -34,8 +35,9 @@ def draw_figure(results: StudyResults, file: Path) -> None:
     figure = Figure(figsize=(10.0, 4.8), layout="constrained")
     left, right = figure.subplots(1, 2)
     _draw_front(left, endings, looks)
-    _draw_times(right, interpolate_times(results.runs, results.alone, endings.high[BASELINE]), looks)
-    right.set_ylabel(f"Simulated seconds to {BASELINE}'s final loss")
+    target = select_target(results.runs)
+    _draw_times(right, interpolate_times(results.runs, results.alone, target), looks)
+    right.set_ylabel(f"Simulated seconds to a loss of {target:.3f}")
     figure.legend(loc="outside upper center", ncols=4)
     figure.savefig(file, dpi=style.DPI, metadata={"Software": None})
 

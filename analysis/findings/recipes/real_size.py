@@ -35,7 +35,7 @@ def plan_arms(labels: Sequence[str], quick: bool = False) -> Iterator[dict[str, 
             plan = simdist.plan(name, {**arms[label].settings, **common, "accumulate": 2}, sites=1)
             yield _describe_plan(name, label, plan) | {"step_seconds": plan.step_seconds}
         for label, latency in product(labels, LATENCIES[:1] if quick else LATENCIES):
-            link = f"{_PLANNED_RATE:.0f},{latency}"
+            link = f"{_PLANNED_RATE:.0f}bit/s,{latency}"
             plan = simdist.plan(name, {**arms[label].settings, **common}, sites=2, link=link)
             curve = BandwidthCurve(partial(_retime_step, plan), {_PLANNED_RATE: plan.step_seconds})
             for rate, seconds in curve.tabulate(RATES).items():
