@@ -20,7 +20,7 @@ from analysis.findings.recipes.outcomes import (
 from simdist.results.figures import style
 
 _BEST = style.LineStyle("#D55E00", "-", "o")
-_RECIPE_COLOR = "#E69F00"
+_RECIPE_COLOR = "#888888"
 
 
 @style.with_style
@@ -45,7 +45,9 @@ def draw_figure(results: StudyResults, file: Path) -> None:
 def _draw_front(axes: Axes, endings: pd.DataFrame, looks: dict[str, style.LineStyle]) -> None:
     recipes = endings[endings.index.str.startswith(RECIPE)]
     front = recipes[recipes.recipe_front]
-    axes.axhline(endings.high[BASELINE], **style.REFERENCE_LINE)
+    target = endings.high[BASELINE]
+    axes.axhline(target, **style.REFERENCE_LINE)
+    axes.text(0.01, target, f"{BASELINE}'s worst seed", transform=axes.get_yaxis_transform(), va="bottom")
     axes.plot(recipes.sent, recipes.loss, "o", color=_RECIPE_COLOR, markersize=3.5, label=f"{RECIPE}'s recipes")
     axes.step(front.sent, front.loss, where="post", color=_RECIPE_COLOR, linewidth=1.0)
     axes.vlines(recipes.sent, recipes.low, recipes.high, color=_RECIPE_COLOR, linewidth=0.6)
@@ -54,9 +56,10 @@ def _draw_front(axes: Axes, endings: pd.DataFrame, looks: dict[str, style.LineSt
         axes.vlines(x.sent, x.low, x.high, color=look.color, linewidth=0.9)
         axes.plot(x.sent, x.loss, label=label, **look.keywords())
         name = "best recipe" if label.startswith(RECIPE) else label
-        axes.annotate(name, (x.sent, x.loss), xytext=(0, 9), textcoords="offset points", ha="center")
+        side = "right" if (front.sent / x.sent).between(1.0, 1.1, "neither").any() else "center"  # clear of the front
+        axes.annotate(name, (x.sent, x.low), xytext=(0, -11), textcoords="offset points", ha=side)
     axes.set(xscale="log", xlabel="Slow-link kB per step", ylabel="Final loss (nats per token)")
-    axes.margins(x=0.1)
+    axes.margins(0.1)
     style.set_log_ticks(axes.xaxis, *axes.get_xlim(), lambda size: f"{size / 1e3:g}")
 
 
