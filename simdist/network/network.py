@@ -45,7 +45,8 @@ class IntraHostLinks:
     """
 
     def __init__(self, hosts: Sequence[str], settings: LinkSettings, first: int) -> None:
-        self._hosts, self._latency = hosts, settings.host_latency
+        self._hosts = hosts
+        self._latency = settings.host_latency
         members: dict[str, list[int]] = {}
         for worker, host in enumerate(hosts):
             members.setdefault(host, []).append(worker)

@@ -327,7 +327,8 @@ def track_stage_memory(
         footprints: The activation memory of each forward segment of the whole model.
         ahead, update: See :class:`MemoryTracker`.
     """
-    stage, layout = job.stage, job.layout()
+    stage = job.stage
+    layout = job.layout()
     assert stage is not None
     own = None if footprints is None else [_merge(footprints[part.start : part.stop]) for part in stage.segments]
     # A pipeline does not keep the model's output.
