@@ -6,6 +6,8 @@ import ast
 import gc
 import importlib
 import os
+import pickle
+import select
 import signal
 import sys
 import time
@@ -44,6 +46,11 @@ class LocalRank:
     exited: bool = False
     _success: Exit | None = None
 
+    def __post_init__(self) -> None:
+        # Connection.poll() would build a selector for every message.
+        self._poller = select.poll()
+        self._poller.register(self.connection, select.POLLIN)
+
     @property
     def is_running(self) -> bool:
         """Whether the script has yet to end."""
@@ -54,7 +61,7 @@ class LocalRank:
 
     def reply(self, value: Any) -> None:
         with suppress(OSError):  # a rank that was killed is reported by receive()
-            self.connection.send(value)
+            self.connection.send_bytes(pickle.dumps(value))  # send() would build a pickler for every reply
 
     def receive(self) -> Iterator[tuple[Any, Tensor | None]]:
         """Yield the messages that have arrived, each with a call's input. A rank that died yields an :class:`Exit`.
@@ -63,7 +70,7 @@ class LocalRank:
         """
         closed = False
         try:
-            while not self.exited and self.connection.poll():
+            while not self.exited and self._poller.poll(0):
                 message = self.connection.recv()
                 if isinstance(message, Exit) and message.error is None and self.forked:
                     self._success = message
@@ -73,7 +80,7 @@ class LocalRank:
         except (EOFError, ConnectionError):
             closed = True
         # The connection stays open while a data loader that the rank forked is alive.
-        if not self.exited and (closed or (self.has_ended() and not self.connection.poll())):
+        if not self.exited and (closed or (self.has_ended() and not self._poller.poll(0))):
             self.exited = True
             yield self._describe_end(), None
 

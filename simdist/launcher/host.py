@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import math
 import os
+import select
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -126,16 +128,24 @@ def _poll_ranks(
     while True:
         running = [rank for rank in ranks if not rank.exited]
         connections = [*(rank.connection for rank in running), *(link.connection for link in links if not link.closed)]
-        ready = wait([*connections, *lobby], POLL_SECONDS)
-        if block.lobby in ready:
+        ready = _wait_for_input([*connections, *lobby])
+        if lobby and block.lobby.fileno() in ready:
             block.admit()
             handle((running or ranks)[0].rank, Exit(_UNEXPECTED_CHILD), None)
         if due := (now := time.monotonic()) > checked + POLL_SECONDS:
             checked = now
-        for rank in (rank for rank in running if due or rank.connection in ready):
+        for rank in (rank for rank in running if due or rank.connection.fileno() in ready):
             for message, data in rank.receive():
                 handle(rank.rank, message, data)
-        yield [link for link in links if link.connection in ready]
+        yield [link for link in links if link.connection.fileno() in ready]
+
+
+def _wait_for_input(sources: Sequence[Connection | socket.socket]) -> set[int]:
+    """Return the descriptors that are readable or closed within POLL_SECONDS, at a fraction of the cost of ``wait``."""
+    poller = select.poll()
+    for source in sources:
+        poller.register(source, select.POLLIN)
+    return {descriptor for descriptor, _ in poller.poll(1000 * POLL_SECONDS)}
 
 
 def _serve_children(spec: ScriptSpec, block: RankBlock, parent: LocalRank, driver: Connection) -> Outcome:

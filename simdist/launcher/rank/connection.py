@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import pickle
 import threading
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
@@ -55,27 +56,29 @@ class HubConnection:
         """Raise a ProgramError for something that cannot be counted, and fail the run even if the script catches it."""
         line = find_call_site("forward").line
         error = f"{action}{f' at {line}' if line else ''}, which simdist cannot count; expected {expected}"
-        with self._sending:
-            self._connection.send(Failure(error))
+        self._write(Failure(error))
         raise ProgramError(f"the script {error}")
 
     def abandon(self, reason: str) -> NoReturn:
         """Fail the run and exit without a traceback, because the script is not at fault."""
-        with self._sending:
-            self._connection.send(Failure(reason))
+        self._write(Failure(reason))
         raise SystemExit(reason)
 
     def send(self, message: Any) -> None:
         """Send a message that has no reply. A forked process has no steps or exit to report, and sends nothing."""
         if os.getpid() == self._pid:
             self.check_caller("ended a step")
-            with self._sending:
-                self._connection.send(message)
+            self._write(message)
+
+    def _write(self, message: Any) -> None:
+        data = pickle.dumps(message)  # Connection.send() would build a pickler for every message
+        with self._sending:
+            self._connection.send_bytes(data)
 
     def ask(self, message: Any) -> Any:
         """Send a message and block until the hub replies."""
         self.check_caller()
-        self.send(message)
+        self._write(message)
         return self._connection.recv()
 
     def post(self, call: Call, inputs: Sequence[Tensor]) -> Call:

@@ -52,6 +52,7 @@ def run_rank(spec: ScriptSpec, rank: int, connection: Connection, arena: Arena, 
     process = RankProcess(spec, rank, connection, arena, lobby)
     try:
         _set_environment(spec, rank)
+        _yield_to_hub()
         os.chdir(spec.directory)
         _seed_generators(f"{spec.seed}/{rank}")
         process.install()
@@ -214,6 +215,13 @@ def _set_environment(spec: ScriptSpec, rank: int) -> None:
         "TORCHDYNAMO_DISABLE": 1,
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
+
+
+def _yield_to_hub() -> None:
+    """Keep this process from preempting the hub that has woken it, while other ranks still wait for their replies."""
+    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
+        with suppress(OSError):  # some sandboxes allow only one policy
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _seed_generators(seed: str) -> None:
