@@ -61,7 +61,10 @@ class CallSite(NamedTuple):
 
 def find_call_site(phase: str) -> CallSite:
     """Describe the current call. ``phase`` is ``forward``, ``backward`` or ``optimizer``."""
-    frame, line, unit, best = sys._getframe(1), "", None, len(_PURPOSES)
+    frame = sys._getframe(1)
+    line = ""
+    unit = None
+    best = len(_PURPOSES)
     while frame.f_back is not None:
         code = frame.f_code
         row, is_library = _classify(code.co_filename, code.co_name)
@@ -69,7 +72,7 @@ def find_call_site(phase: str) -> CallSite:
         if unit is None and code.co_name in ("unshard", "post_backward") and is_library:
             unit = getattr(frame.f_locals.get("self"), "_module_fqn", None) or "root"
         if not (line or is_library):
-            line = f"{os.path.basename(code.co_filename)}:{frame.f_lineno}"
+            line = _name_line(code.co_filename, frame.f_lineno)
         frame = frame.f_back
     if phase == "optimizer" and best > 0:
         return CallSite("optimizer", line, line)
@@ -84,7 +87,12 @@ def find_script_line() -> str:
         if frame.f_code.co_name == "_engine_run_backward":
             return ""
         frame = frame.f_back
-    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+    return _name_line(frame.f_code.co_filename, frame.f_lineno)
+
+
+@lru_cache(maxsize=4096)
+def _name_line(file: str, number: int) -> str:
+    return f"{os.path.basename(file)}:{number}"
 
 
 @lru_cache(maxsize=4096)

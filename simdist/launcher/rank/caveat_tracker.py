@@ -9,16 +9,22 @@ from typing import NamedTuple
 from torch import Tensor
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import PassOperators
+from simdist.compute_types import MatmulDtype, PassOperators
 from simdist.launcher.protocol import Caveat, CaveatKind
 from simdist.launcher.rank.call_sites import find_script_line
 
 
-class _Product(NamedTuple):
-    line: str
-    format: str
+class CountedCall(NamedTuple):
+    """A call of an operator with FLOPs, in the dtype in which a GPU would run it."""
+
+    factorizes: bool
+    format: MatmulDtype
     flops: float
-    call: PassOperators
+    operators: PassOperators
+
+
+#: A line of the script, and a call that it makes.
+_Product = tuple[str, CountedCall]
 
 
 class CaveatTracker:
@@ -35,18 +41,18 @@ class CaveatTracker:
         self._candidate: tuple[tuple[int, ...] | None, _Product] | None = None
         self._scores: set[tuple[int, ...]] = set()
 
-    def add_product(self, format: str, flops: float, call: PassOperators, batched: Sequence[Tensor] = ()) -> None:
+    def add_product(self, call: CountedCall, batched: Sequence[Tensor]) -> None:
         """Take in an operator with FLOPs. ``batched`` has the operands and then the result of a batched matmul."""
         self._candidate = None
-        if not batched and format != "float32":
+        if not batched and call.format != "float32":
             return
-        product = _Product(find_script_line(), format, flops, call)
-        if any(map(self.holds_scores, batched)):
+        product = (find_script_line(), call)
+        if batched and any(map(self.holds_scores, batched)):
             self._products["unfused_attention", product] += 1
             return
         if batched:
             self._candidate = _describe_matrices(batched[-1]), product
-        if format == "float32":
+        if call.format == "float32":
             self._products["float32", product] += 1
 
     def add_softmax(self, x: Tensor) -> None:
@@ -57,7 +63,8 @@ class CaveatTracker:
         if shape is not None and shape == _describe_matrices(x):
             self._scores.add(shape)
             self._candidate = None
-            self._products["float32", product] -= product.format == "float32"
+            _, call = product
+            self._products["float32", product] -= call.format == "float32"
             self._products["unfused_attention", product] += 1
 
     def add_skipped(self, kind: CaveatKind, memory_bytes: int) -> None:
@@ -74,10 +81,10 @@ class CaveatTracker:
             Caveat(kind, line, ComputeOp(0.0, size, work="elementwise"))
             for (kind, line), size in self._skipped_bytes.items()
         ]
-        for (kind, (line, format, flops, call)), count in (+self._products).items():
+        for (kind, (line, call)), count in (+self._products).items():
             # A faster kernel would take as long to launch.
-            operators = call.scale(count)._replace(calls=0.0, compiled_calls=0.0)
-            caveats.append(Caveat(kind, line, ComputeOp(count * flops, format=format, operators=operators)))
+            operators = call.operators.scale(count)._replace(calls=0.0, compiled_calls=0.0)
+            caveats.append(Caveat(kind, line, ComputeOp(count * call.flops, format=call.format, operators=operators)))
         self._products.clear()
         self._skipped_bytes.clear()
         return tuple(caveats)

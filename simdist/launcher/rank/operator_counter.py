@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
@@ -19,12 +19,12 @@ from torch.library import Library
 
 from simdist.compute_types import MatmulDtype, PassOperators, to_matmul_dtype
 from simdist.launcher.protocol import CaveatKind
-from simdist.launcher.rank.caveat_tracker import CaveatTracker
+from simdist.launcher.rank.caveat_tracker import CaveatTracker, CountedCall
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
-from simdist.workloads.flops.operation import Formula, get_formula_name, make_operation
+from simdist.workloads.flops.operation import Formula, Operation, get_formula_name, make_operation
 from simdist.workloads.flops.operator_kinds import computes_gradient, describe_call
 from simdist.workloads.flops.recurrent import RECURRENT_FORMULAS
 
@@ -45,6 +45,7 @@ _MATRIX_PRODUCTS = {getattr(torch.ops.aten, name).default for name in ("mm", "ad
 _BATCHED_PRODUCTS = {torch.ops.aten.bmm.default, torch.ops.aten.baddbmm.default}
 _SOFTMAXES = {torch.ops.aten._softmax.default, torch.ops.aten._safe_softmax.default}
 _DENSE_CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU).raw_repr()
+_get_precision = torch._C._get_fp32_precision_getter
 #: Looked up at an operator's first call, by when a script has registered the formulas of its own operators.
 _get_formula = cache(find_formula)
 
@@ -124,18 +125,21 @@ class OperatorCounter:
             return 0.0
 
     def _add(self, op: Any, args: Any, kwargs: dict[str, Any], out: Any, flops: float) -> None:
-        call = describe_call(op, make_operation(op, args, kwargs, out), flops, computes_gradient())
-        self._add_call(op, args, out, flops, call)
+        call = self._describe(op, args, make_operation(op, args, kwargs, out), flops)
+        self._add_call(call, (*args[-2:], out) if op in _BATCHED_PRODUCTS else ())
 
-    def _add_call(self, op: Any, args: Any, out: Any, flops: float, call: PassOperators) -> None:
+    def _describe(self, op: Any, args: Any, operation: Operation, flops: float) -> CountedCall:
+        operators = describe_call(op, operation, flops, computes_gradient())
         if self._regions.is_active:
-            call = call.mark_compiled()
-        format = find_format(op, args)
-        factorizes = _classify_precision(op) is None
+            operators = operators.mark_compiled()
+        return CountedCall(_classify_precision(op) is None, find_format(op, args), flops, operators)
+
+    def _add_call(self, call: CountedCall, batched: Sequence[torch.Tensor]) -> None:
+        factorizes, format, flops, operators = call
         self.flops[factorizes, format] += flops
-        self.calls[factorizes, format][call] += 1
+        self.calls[factorizes, format][operators] += 1
         if not factorizes:
-            self.caveats.add_product(format, flops, call, (*args[-2:], out) if op in _BATCHED_PRODUCTS else ())
+            self.caveats.add_product(call, batched)
 
 
 def find_format(op: Any, args: Any) -> MatmulDtype:
@@ -146,7 +150,7 @@ def find_format(op: Any, args: Any) -> MatmulDtype:
     if dtype is not torch.float32:
         return to_matmul_dtype(dtype)
     flag = _classify_precision(op)
-    return "tf32" if flag and torch._C._get_fp32_precision_getter("cuda", flag) == "tf32" else "float32"
+    return "tf32" if flag and _get_precision("cuda", flag) == "tf32" else "float32"
 
 
 @cache
@@ -231,7 +235,10 @@ def _register_kernel(op: Any) -> None:
 
 def _make_product_kernel(op: Any) -> Callable[..., Any]:
     """Return the kernel of a matrix product, which applies the formula once for each pair of dense shapes."""
-    run, formula, counts = op._handle.redispatch_boxed, FORMULAS[op._opname], dict[Any, tuple[float, PassOperators]]()
+    run = op._handle.redispatch_boxed
+    formula = FORMULAS[op._opname]
+    is_batched = op in _BATCHED_PRODUCTS
+    calls: dict[Any, CountedCall] = {}
 
     def multiply(keys: Any, *args: Any, **kwargs: Any) -> Any:
         if (counter := _state.counter) is None or (later := keys & _LATER_KEYS).raw_repr() != _DENSE_CPU:
@@ -241,15 +248,14 @@ def _make_product_kernel(op: Any) -> Callable[..., Any]:
             out = run(later, *args, **kwargs)
         finally:
             _state.counter = counter
-        backward = computes_gradient()
-        shapes = (args[0].shape, args[-2].shape, args[-2].stride(), args[-1].shape, out.dtype, backward)
-        if shapes not in counts:
+        left, right = args[-2:]
+        setting = (computes_gradient(), counter._regions.is_active, _get_precision("cuda", "matmul"))
+        key = (left.shape, left.stride(), right.shape, left.dtype, setting)
+        if (call := calls.get(key)) is None:
             operation = make_operation(op, args, kwargs, out)
-            flops = formula(operation)
-            counts[shapes] = flops, describe_call(op, operation, flops, backward)
-        flops, call = counts[shapes]
-        if flops:
-            counter._add_call(op, args, out, flops, call)
+            call = calls[key] = counter._describe(op, args, operation, formula(operation))
+        if call.flops:
+            counter._add_call(call, (left, right, out) if is_batched else ())
         return out
 
     return multiply
@@ -270,4 +276,4 @@ def _dispatch(op: Any, keys: Any, /, *args: Any, **kwargs: Any) -> Any:
 def _run_kernel(op: Any, keys: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if op is _MUL:  # only this way of calling accepts a number for a tensor
         return op._op_dk(keys.highestPriorityTypeId(), *args, **kwargs)
-    return op.redispatch(keys, *args, **kwargs)
+    return op._handle.redispatch_boxed(keys, *args, **kwargs)

@@ -41,6 +41,7 @@ def make_operation(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], 
     return Operation(dict(zip(arguments, args, strict=False), **kwargs), out, _needed_grads(name))
 
 
+@cache
 def get_formula_name(func: Any) -> str:
     """Return the operator's key in the formula tables. In-place variants map to the out-of-place name."""
     space, _, name = func._schema.name.partition("::")
@@ -59,13 +60,18 @@ def _needed_grads(name: str) -> tuple[bool, ...]:
     Fused kernels compute all gradients regardless. Counting only the needed ones keeps a layer's FLOPs the same on
     every device.
     """
-    forward = name.removesuffix("_backward")
-    if forward == name:
+    if not name.endswith("_backward"):
         return ()
     node = torch._C._current_autograd_node()
-    if node is None or not node.name().startswith("".join(map(str.capitalize, forward.split("_"))) + "Backward"):
+    if node is None or not node.name().startswith(_name_node(name)):
         return ()
     return tuple(following is not None for following, _ in node.next_functions)
+
+
+@cache
+def _name_node(name: str) -> str:
+    """Return the prefix of the autograd nodes that call a backward operator, as ``ConvolutionBackward``."""
+    return "".join(map(str.capitalize, name.split("_")))
 
 
 def first_output(out: Any) -> Tensor:
