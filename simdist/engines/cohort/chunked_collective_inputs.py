@@ -29,21 +29,28 @@ class LazyValue:
         """Evaluate the value for all workers at once, giving ``[replicas or 1, shards or 1, ...]``."""
         return self.function(*self.operands)
 
-    def map_pieces(self, axis: int, use: Callable[[Tensor], T]) -> list[T]:
-        """Evaluate the value in pieces along the leading ``axis`` and return ``use(piece)`` for each, in order.
+    def map_pieces(self, axis: int, use: Callable[[Tensor], tuple[Tensor, T]]) -> tuple[Tensor, T]:
+        """Evaluate the value in pieces along the leading ``axis``, and call ``use`` with each.
 
         The first piece covers one index of the axis, and its size in bytes determines the length of later pieces.
+
+        Returns:
+            The tensors that ``use`` returns, concatenated along ``axis``, and its second result for the first piece.
         """
-        results: list[T] = []
-        first = 0
         count = max(x.shape[axis] for x in self.operands)
-        step = 1
-        while first < count:
+        piece = self._evaluate(axis, 0, 1)
+        step = max(1, PIECE_BYTES // max(1, piece.nbytes))
+        part, details = use(piece)
+        if count == 1:
+            return part, details
+        # Parts that were kept until the end would split the freed memory, so that no later piece would fit into it.
+        joined = part.new_empty((*part.shape[:axis], count, *part.shape[axis + 1 :]))
+        joined.narrow(axis, 0, 1).copy_(part)
+        del piece, part
+        for first in range(1, count, step):
             length = min(step, count - first)
-            operands = [x.narrow(axis, first, length) if x.shape[axis] > 1 else x for x in self.operands]
-            piece = self.function(*operands)
-            first += length
-            step = max(1, PIECE_BYTES // max(1, piece.numel() * piece.element_size() // length))
-            results.append(use(piece))
-            del piece  # Free it before computing the next piece.
-        return results
+            joined.narrow(axis, first, length).copy_(use(self._evaluate(axis, first, length))[0])
+        return joined, details
+
+    def _evaluate(self, axis: int, first: int, length: int) -> Tensor:
+        return self.function(*(x.narrow(axis, first, length) if x.shape[axis] > 1 else x for x in self.operands))

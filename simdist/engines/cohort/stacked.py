@@ -82,9 +82,7 @@ class StackedResolver(Resolver):
         if request.axis.name == "workers":
             return self._over_workers(replace(request, tensor=x.materialize()), coder)
         axis = LEADING_DIMS[request.axis.name]
-        results = x.map_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
-        answers = [answer for answer, _ in results]
-        return answers[0] if len(answers) == 1 else torch.cat(answers, 1 - axis), results[0][1]
+        return x.map_pieces(1 - axis, lambda piece: self._along(axis, replace(request, tensor=piece), coder))
 
     def _along(self, axis: int, request: Collective, coder: RequestCodec) -> tuple[Tensor, PayloadSize]:
         """Execute a collective over the ranks along one leading worker axis."""
