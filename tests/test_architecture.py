@@ -1,6 +1,6 @@
-"""The cut of the code, read from its imports: who may know whom, which door each library has, what may suspend.
+"""The package's structure: which modules may import each other, use a library, read a clock or suspend.
 
-A failure here says that a change reached into another room. Move it, or argue for a new rule in docs/architecture.md.
+If a test fails, move the code, or change the rule here and in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 FILES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "simdist").rglob("*.py"))
-#: module -> its file
+#: The file of each module.
 MODULES = {file.removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES}
 SCRIPTS = sorted(
     path.relative_to(ROOT).as_posix() for folder in ("scenarios", "analysis") for path in (ROOT / folder).rglob("*.py")
 )
 
-#: the ground floor: what every room may import
-GROUND = {
+#: Top-level modules, which every package may import.
+COMMON_MODULES = {
     "url_redaction",
     "errors",
     "units",
@@ -52,12 +52,12 @@ COMPAT_BOUNDARIES = {
     "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
 }
 
-#: room -> the rooms that it may import, besides the ground floor. One line per room, and no circle (see below)
-ROOMS = {
-    # underneath: the machine, and what users bring
+#: The packages that each package may import, besides ``COMMON_MODULES``. They must be listed before it.
+PACKAGES = {
+    # System access and file readers
     "machine": "",
     "files": "machine",
-    # the algorithm side
+    # Algorithms
     "program": "",
     "linalg": "",
     "codecs": "",
@@ -68,28 +68,26 @@ ROOMS = {
     "parallelism": "program optimizers aggregation workloads",
     "schedules": "program linalg codecs aggregation optimizers parallelism workloads files",
     "contrib": "program optimizers parallelism schedules",
-    # the world side
+    # Bytes and time
     "communication": "program",
     "network": "files machine",
     "timing": "program codecs communication network files",
-    # who runs programs
+    # Execution
     "engines": "program codecs exchange communication timing machine",
     "optim": "program codecs aggregation optimizers engines",
     "launcher": "program codecs workloads communication engines machine",
     "ray": "program engines launcher machine",
-    # where the axes meet: settings only
+    # Settings
     "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
     "engines launcher files machine",
-    # what is left of a run
+    # Output
     "results": "program communication network timing files machine",
-    # and where else its numbers go
     "tracking": "results files machine",
-    # settings from measurements
+    # Settings from measurements
     "calibration": "communication network timing scenario results files",
-    # everything together
+    # Runs and their interfaces
     "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario results "
     "launcher tracking files machine",
-    # several runs with one purpose
     "studies": "ray scenario results runs files machine",
     "api": "calibration scenario results tracking runs studies files machine",
     "testing": "codecs aggregation optimizers schedules communication engines scenario results runs api",
@@ -97,8 +95,8 @@ ROOMS = {
     "calibration files machine",
 }
 
-#: library -> the only files that may import it
-DOORS: dict[str, tuple[str, ...]] = {
+#: The only files that may import each library.
+LIBRARY_USERS: dict[str, tuple[str, ...]] = {
     "ray": ("simdist/ray/*.py",),
     "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
     "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
@@ -131,8 +129,8 @@ DOORS: dict[str, tuple[str, ...]] = {
     "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
 }
 
-#: scripts that hold simdist against something else: they use its parts, and real torch.distributed
-JUDGES = (
+#: Scripts that compare simdist with a reference. They may use its internals and torch.distributed.
+COMPARISON_SCRIPTS = (
     "analysis/fidelity/*.py",
     "analysis/benchmarks/*.py",
     "analysis/findings/*.py",
@@ -140,27 +138,27 @@ JUDGES = (
     "analysis/attacker_share.py",
 )
 
-#: names who calls it: a trial its task, and the package, for type checkers, all that it offers
-NAME_THEIR_CALLER = ("simdist",)
+#: Modules that may be part of a cycle: the package imports all of its exports for type checkers.
+CYCLE_EXCEPTIONS = ("simdist",)
 
-#: bytes, seconds and what is read of a run need no tensors: nothing that these import, however far away, loads torch
+#: Packages that must not load torch, even indirectly.
 NO_TORCH = ("communication", "network", "timing", "results", "tracking", "machine", "files")
 
-#: what decides bytes and simulated seconds
-SECONDS = (
+#: The files that determine bytes and simulated times.
+TIMING_FILES = (
     "simdist/network/*.py",
     "simdist/communication/*.py",
     "simdist/timing/*.py",
     "simdist/engines/*.py",
     "simdist/units.py",
 )
-#: functions of ``math`` and numpy that processors and C libraries round each in their own way
-ROUGH = re.compile(
+#: Functions of ``math`` and NumPy whose rounding depends on the processor or the C library.
+UNPORTABLE_FUNCTIONS = re.compile(
     r"(math|np|numpy)\.(exp|exp2|expm1|log|log2|log10|log1p|logaddexp|pow|power|float_power|cbrt|hypot|dist|(a|arc)?"
     r"(sin|cos|tan)[h2]?|l?gamma|erfc?)"
 )
 
-#: the clock is simulated: only the driver of a run and what waits for other processes, or people, read a real one
+#: The files that may read the wall clock, because they drive a run or wait for other processes.
 WALL_TIME = (
     "simdist/compat/record_runs.py",  # formats the date of a file, and reads no clock
     "simdist/machine/cpu_load.py",
@@ -181,9 +179,9 @@ WALL_TIME = (
     "simdist/commands/watch_command.py",
 )
 
-#: the only file that suspends, and the files that may call it; everything else asks through its mesh and worker
+#: The only file that suspends a coroutine, and the files that may import it. Others use their mesh or worker.
 SUSPENDS = "simdist/program/suspend.py"
-MAY_ASK = (
+MAY_SUSPEND = (
     "simdist/program/concurrency.py",
     "simdist/program/interception.py",
     "simdist/program/nonblocking.py",
@@ -195,7 +193,7 @@ MAY_ASK = (
     "simdist/compat/programs.py",
 )
 
-#: put the global streams, which third-party optimizers and users draw from, under keyed seeds, and find users' own ones
+#: The files that seed or check the global generators, which third-party optimizers and users' code draw from.
 SEEDS = (
     "simdist/optimizers/torch_bridge/functional_step.py",
     "simdist/launcher/rank/main.py",
@@ -206,7 +204,7 @@ SEEDS = (
 
 @dataclass(frozen=True)
 class Import:
-    """One imported module: where, whether for annotations only, and whether not before a function is called."""
+    """An imported module and its line. It may be imported only for annotations, or ``late``, inside a function."""
 
     module: str
     line: int
@@ -243,8 +241,8 @@ def matches(file: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatch(file, pattern) for pattern in patterns)
 
 
-def room_of(file: str) -> str:
-    """The package of ours that a file is in, or the name of a module that is in none."""
+def get_package(file: str) -> str:
+    """Return the subpackage that contains a file, or the name of a top-level module."""
     return Path(file).parts[1].removesuffix(".py")
 
 
@@ -253,8 +251,9 @@ def within(module: str, allowed: Collection[str]) -> bool:
 
 
 def loaded_by(module: str) -> dict[str, str]:
-    """Return all that importing a module of ours loads, each with who first asks for it."""
-    found, waiting = {module: ""}, [module]
+    """Return the modules that importing ``module`` loads, each with its first importer."""
+    found = {module: ""}
+    waiting = [module]
     while waiting:
         name = waiting.pop(0)
         if name not in MODULES:
@@ -268,27 +267,26 @@ def loaded_by(module: str) -> dict[str, str]:
     return found
 
 
-def test_the_tables_speak_of_files_that_exist() -> None:
-    assert {room_of(file) for file in FILES} == {*ROOMS, *GROUND, COMPAT, "__init__", "__main__"}, (
-        "a room needs a line in ROOMS"
+def test_tables_name_existing_files() -> None:
+    assert {get_package(file) for file in FILES} == {*PACKAGES, *COMMON_MODULES, COMPAT, "__init__", "__main__"}, (
+        "a package needs a line in PACKAGES"
     )
-    patterns = [pattern for door in DOORS.values() for pattern in door]
-    for pattern in (*patterns, *SECONDS, *WALL_TIME, SUSPENDS, *MAY_ASK, *SEEDS):
+    patterns = [pattern for users in LIBRARY_USERS.values() for pattern in users]
+    for pattern in (*patterns, *TIMING_FILES, *WALL_TIME, SUSPENDS, *MAY_SUSPEND, *SEEDS):
         assert any(fnmatch(file, pattern) for file in FILES + SCRIPTS), pattern
 
 
-def test_rooms_have_no_circle() -> None:
-    """The table is in an order in which each room stands on those before it."""
-    standing: set[str] = set()
-    for room, others in ROOMS.items():
-        assert set(others.split()) <= standing, f"{room} would stand on a room further down"
-        standing.add(room)
+def test_package_table_has_no_cycle() -> None:
+    earlier: set[str] = set()
+    for package, others in PACKAGES.items():
+        assert set(others.split()) <= earlier, f"{package} imports a package that is listed after it"
+        earlier.add(package)
 
 
-def test_who_imports_whom() -> None:
+def test_imports_follow_the_package_table() -> None:
     wrong = []
     for file in FILES:
-        room = room_of(file)
+        package = get_package(file)
         for found in imports_of(file):
             if found.module.startswith("."):
                 wrong.append(f"{file}:{found.line}: relative import")
@@ -296,38 +294,42 @@ def test_who_imports_whom() -> None:
                 continue
             module = found.module.removeprefix("simdist").removeprefix(".")
             # The package `contrib` itself is only a table of names.
-            if room == COMPAT or within(module, {COMPAT}) or (room, module) == ("registry", "contrib"):
+            if package == COMPAT or within(module, {COMPAT}) or (package, module) == ("registry", "contrib"):
                 continue
-            allowed = {"__version__", "files"} | GROUND if room in GROUND else {room, *GROUND, *ROOMS[room].split()}
+            allowed = (
+                {"__version__", "files"} | COMMON_MODULES
+                if package in COMMON_MODULES
+                else {package, *COMMON_MODULES, *PACKAGES[package].split()}
+            )
             if module and not within(module, allowed):
-                wrong.append(f"{file}:{found.line}: {room} may not import {found.module}")
+                wrong.append(f"{file}:{found.line}: {package} may not import {found.module}")
     assert not wrong, "\n".join(wrong)
 
 
 def test_compat_is_imported_only_at_the_boundaries() -> None:
-    outside = [file for file in FILES if room_of(file) != COMPAT]
+    outside = [file for file in FILES if get_package(file) != COMPAT]
     importers = {file for file in outside for one in imports_of(file) if within(one.module, {"simdist.compat"})}
     assert importers == {f"simdist/{name}.py" for names in COMPAT_BOUNDARIES.values() for name in names.split()}
 
 
-def test_modules_have_no_circle() -> None:
-    """Nor inside a room, nor for annotations."""
+def test_modules_have_no_cycle() -> None:
+    """This includes cycles within a package, and imports for annotations."""
     waiting = {
         module: {found.module for found in imports_of(file) if found.module in MODULES} - {module}
         for module, file in MODULES.items()
-        if module not in NAME_THEIR_CALLER
+        if module not in CYCLE_EXCEPTIONS
     }
     while free := [module for module, others in waiting.items() if not others & waiting.keys()]:
         for module in free:
             del waiting[module]
-    assert not waiting, "circles among these: " + ", ".join(sorted(waiting))
+    assert not waiting, "cycles among these: " + ", ".join(sorted(waiting))
 
 
-@pytest.mark.parametrize("room", NO_TORCH)
-def test_no_torch_below(room: str) -> None:
+@pytest.mark.parametrize("package", NO_TORCH)
+def test_package_does_not_load_torch(package: str) -> None:
     wrong = []
     for module, file in MODULES.items():
-        found = loaded_by(module) if room_of(file) == room else {}
+        found = loaded_by(module) if get_package(file) == package else {}
         if name := next((name for name in found if within(name, ["torch"])), ""):
             way = [name]
             while found[way[-1]]:
@@ -336,15 +338,17 @@ def test_no_torch_below(room: str) -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_analysis_knows_results_only() -> None:
-    """Scripts from run folders to figures never train; scenarios that live beside their results are scenarios."""
+def test_plotting_scripts_import_only_results() -> None:
+    """Scenario files in the same folders are exempt."""
 
     def is_scenario(file: str) -> bool:
         functions = {node.name for node in tree_of(file).body if isinstance(node, ast.FunctionDef)}
         return bool(functions & {"scenario", "sweep"})
 
     scripts = [
-        file for file in SCRIPTS if file.startswith("analysis/") and not matches(file, JUDGES) and not is_scenario(file)
+        file
+        for file in SCRIPTS
+        if file.startswith("analysis/") and not matches(file, COMPARISON_SCRIPTS) and not is_scenario(file)
     ]
     wrong = [
         f"{file}:{found.line}: {found.module}"
@@ -355,15 +359,15 @@ def test_analysis_knows_results_only() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_each_library_has_one_door() -> None:
+def test_libraries_are_confined_to_their_files() -> None:
     wrong = []
     for file in FILES + SCRIPTS:
         for found in imports_of(file):
-            if found.typing_only or matches(file, JUDGES):
+            if found.typing_only or matches(file, COMPARISON_SCRIPTS):
                 continue
-            for library, door in DOORS.items():
-                if within(found.module, {library}) and not matches(file, door):
-                    wrong.append(f"{file}:{found.line}: {library} is imported in {', '.join(door)} only")
+            for library, users in LIBRARY_USERS.items():
+                if within(found.module, {library}) and not matches(file, users):
+                    wrong.append(f"{file}:{found.line}: {library} is imported in {', '.join(users)} only")
     assert not wrong, "\n".join(wrong)
 
 
@@ -388,7 +392,7 @@ def test_one_file_suspends() -> None:
     wrong = []
     for file in FILES:
         for found in imports_of(file):
-            if found.module == SUSPENDS.removesuffix(".py").replace("/", ".") and not matches(file, MAY_ASK):
+            if found.module == SUSPENDS.removesuffix(".py").replace("/", ".") and not matches(file, MAY_SUSPEND):
                 wrong.append(f"{file}:{found.line}: ask through the mesh or the worker")
             if within(found.module, {"asyncio", "trio", "anyio"}):
                 wrong.append(f"{file}:{found.line}: {found.module} is another event loop")
@@ -406,7 +410,7 @@ def test_one_file_suspends() -> None:
     assert sum(isinstance(node, ast.Yield) for node in ast.walk(tree_of(SUSPENDS))) == 1
 
 
-def test_real_clocks_and_global_randomness_stay_out() -> None:
+def test_wall_clock_and_global_generators_are_confined() -> None:
     wrong = []
     for file in FILES:
         for found in imports_of(file):
@@ -417,25 +421,25 @@ def test_real_clocks_and_global_randomness_stay_out() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_seconds_come_from_operations_that_all_processors_round_alike() -> None:
-    """What the standard leaves open goes through simdist/network/lognormal.py, or is not used."""
+def test_timing_code_avoids_platform_dependent_rounding() -> None:
+    """simdist/network/lognormal.py has portable replacements."""
     wrong = [
         f"{file}:{node.lineno}: {ast.unparse(node)}: not the same bits on every processor"
         for file in FILES
-        if matches(file, SECONDS)
+        if matches(file, TIMING_FILES)
         for node in ast.walk(tree_of(file))
-        if isinstance(node, ast.Attribute) and ROUGH.fullmatch(ast.unparse(node))
+        if isinstance(node, ast.Attribute) and UNPORTABLE_FUNCTIONS.fullmatch(ast.unparse(node))
     ]
     assert not wrong, "\n".join(wrong)
 
 
 def test_kernels_take_leading_worker_axes() -> None:
-    """The same text runs for one worker and for a stacked cohort: no fixed dims, no branch on a tensor's value."""
+    """The same code runs for one worker and for a cohort, so it cannot assume dims or branch on a tensor's value."""
     instead = {"T": "write .mT", "item": "a cohort has one value per worker", "tolist": "a cohort has many values"}
     wrong = [
         f"{file}:{node.lineno}: .{node.attr}: {instead[node.attr]}"
         for file in FILES
-        if room_of(file) in ("optimizers", "linalg")
+        if get_package(file) in ("optimizers", "linalg")
         for node in ast.walk(tree_of(file))
         if isinstance(node, ast.Attribute) and node.attr in instead
     ]
