@@ -57,11 +57,11 @@ def format_table(cases: Mapping[str, Any], names: Sequence[str]) -> str:
 
 
 def describe_hardware(cases: Mapping[str, Any]) -> str:
-    """Describe when and where the cases were measured, naming them if that differs."""
+    """Describe when and where the cases were measured, listing the cases and single rows if that differs."""
     groups: dict[str, list[str]] = {}
     origins = {f"`{name}`": entry for name, entry in cases.items()}
     for entry in cases.values():
-        origins |= {f'the row "{row["what"]}"': row["origin"] for row in entry.get("findings", ()) if "origin" in row}
+        origins |= {f'"{row["what"]}"': row["origin"] for row in entry.get("findings", ()) if "origin" in row}
     for name, entry in origins.items():
         machine = entry["machine"]
         description = (
@@ -70,8 +70,10 @@ def describe_hardware(cases: Mapping[str, Any]) -> str:
             f"torch {machine['versions']['torch']}"
         )
         groups.setdefault(description, []).append(name)
-    lines = [f"{text}: {', '.join(names)}." if len(groups) > 1 else f"{text}." for text, names in groups.items()]
-    return textwrap.fill(" ".join(lines), 120, break_on_hyphens=False)
+    if len(groups) == 1:
+        return textwrap.fill(f"{next(iter(groups))}.", 120, break_on_hyphens=False)
+    items = [f"- {text}: {', '.join(names)}." for text, names in groups.items()]
+    return "\n".join(textwrap.fill(item, 120, subsequent_indent="  ", break_on_hyphens=False) for item in items)
 
 
 def fill_page(page: str, cases: Mapping[str, Any]) -> str:
