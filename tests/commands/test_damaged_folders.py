@@ -125,6 +125,8 @@ TYPES = [(name, key, value) for name, key, value in [
     ("environment.json", "data_sha256", 5),
     ("scenario.yaml", "optimizer", "adamw"),
     ("scenario.yaml", "network", ["star"]),
+    ("scenario.yaml", "lr_schedule", [1]),
+    ("scenario.yaml", "lr_schedule", {"warmup": "text"}),
 ]]  # fmt: skip
 
 

@@ -202,6 +202,15 @@ class SavedLaunch(FileSchema):
     wire: dict[str, str] = Field(default_factory=dict)
 
 
+class SavedLearningRate(FileSchema):
+    """Schema of the ``lr_schedule`` section of ``scenario.yaml``."""
+
+    warmup: Count = 0
+    shape: str = "constant"
+    final: Amount = 0.0
+    decay_fraction: Amount | None = None
+
+
 class SavedScenario(FileSchema):
     """Schema of ``scenario.yaml`` and ``network.yaml`` that loads none of the code or files they refer to."""
 
@@ -211,6 +220,7 @@ class SavedScenario(FileSchema):
     accumulate: Count = 1
     launch: SavedLaunch | None = None
     optimizer: SavedSection = Field(default_factory=SavedSection)
+    lr_schedule: SavedLearningRate | None = None
     workload: SavedSection = Field(default_factory=SavedSection)
     network: dict[str, Any] = Field(default_factory=dict)
     compute: dict[str, Any] = Field(default_factory=dict)
