@@ -41,7 +41,8 @@ def test_adapter_is_trained_on_ray_and_reloaded_with_peft(call, tmp_path, name, 
     torch.testing.assert_close(dict(run.parameters), dict(model.state_dict()), rtol=0, atol=0)
 
     [(_, (tokens, targets))] = run.scenario.workload.build(0, torch.float32, torch.device("cpu")).validation
-    loss = F.cross_entropy(model(tokens).logits.mT, targets).item()
+    # Over any dimension but the last, torch's float32 sum over a large vocabulary is off by 1e-4.
+    loss = F.cross_entropy(model(tokens).logits.flatten(0, 1), targets.flatten()).item()
     assert loss == pytest.approx(run.summary["final_val_loss"], rel=1e-5)
     with model.disable_adapter():
         assert loss < F.cross_entropy(model(tokens).logits.mT, targets).item()
