@@ -124,7 +124,12 @@ class BlockActor(Actor):
     def parameters(self) -> dict[str, Tensor] | None:
         """Return the full model parameters on actor 0, and None on other actors."""
         params = self.block.parameters()
-        return {name: x.cpu() for name, x in params.items()} if self.me == 0 else None
+        return compact_params(params) if self.me == 0 else None
+
+
+def compact_params(params: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return CPU tensors that own their storage. Ray would send a unit's whole buffer with each view of it."""
+    return {name: x.to("cpu", copy=x.nbytes < x.untyped_storage().nbytes()) for name, x in params.items()}
 
 
 class ActorEngine(BaseEngine):

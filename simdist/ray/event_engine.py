@@ -23,7 +23,7 @@ from simdist.engines.event.engine import EventEngine
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
 from simdist.ray.actors import Actor, ActorGroup, return_failures
-from simdist.ray.engine import ActorEngine
+from simdist.ray.engine import ActorEngine, compact_params
 
 #: Largest serialized payload that passes through the driver. The object store costs milliseconds per object, which is
 #: more than it takes to copy this many bytes.
@@ -77,7 +77,7 @@ class EventActor(Actor):
     def parameters(self) -> dict[str, Tensor] | None:
         """Return the final parameters, or None if no worker of this actor holds them."""
         params = self.block.parameters()
-        return None if params is None else {name: x.cpu() for name, x in params.items()}
+        return None if params is None else compact_params(params)
 
 
 class RayEventEngine(ActorEngine, EventEngine):

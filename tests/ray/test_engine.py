@@ -202,6 +202,15 @@ def test_ray_equals_inline_for_any_actor_count(
     assert ray.is_initialized(), "a Ray that was there before stays"
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_actors")
+def test_final_parameters_arrive_without_the_buffers_that_they_view():
+    chosen = scenario({"name": "ray", "actors": 1}, workload=GPT, mesh={"replicas": 2})
+    with build_engine(chosen, build_job(chosen, build_task(chosen))) as engine:
+        params = engine.parameters()
+    assert sum(x.untyped_storage().nbytes() for x in params.values()) == sum(x.nbytes for x in params.values())
+
+
 class Several(Program):
     """Trains several jobs side by side, one after the other in every step: an actor takes seconds to start."""
 
