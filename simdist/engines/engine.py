@@ -7,6 +7,7 @@ import resource
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -186,6 +187,11 @@ class LocalEngine(Engine):
 
 def peak_rss_bytes() -> int:
     """Return the peak resident memory of the current process in bytes."""
+    # On Linux, getrusage() starts from the peak of the process that launched this one, such as a notebook's.
+    with suppress(OSError), open("/proc/self/status", "rb") as status:
+        for line in status:
+            if line.startswith(b"VmHWM:"):
+                return 1024 * int(line.split()[1])
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
 

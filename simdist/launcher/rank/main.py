@@ -6,7 +6,6 @@ import gc
 import importlib
 import os
 import random
-import resource
 import socket
 import sys
 import traceback
@@ -20,6 +19,7 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
+from simdist.engines.engine import peak_rss_bytes
 from simdist.launcher import metrics
 from simdist.launcher.arena import Arena
 from simdist.launcher.kernels.attention import fuse_scaled_dot_product
@@ -169,9 +169,8 @@ class RankProcess:
             )
         if error is None or steps.has_updated:
             steps.end_step()
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         notes = (*self._notes, *context.notes, *context.meter.list_notes(), *steps.list_notes())
-        context.hub.send(Exit(error, notes, peak, self._report_shapes()))
+        context.hub.send(Exit(error, notes, peak_rss_bytes(), self._report_shapes()))
         # Finalizers must fail rather than wait for the hub, which takes the end of the connection for the process's.
         os.dup(self._connection.fileno())
         self.disconnect()

@@ -263,14 +263,14 @@ def test_phases_add_up_to_the_step() -> None:
 def test_405_billion_parameters_on_4096_workers_are_planned_in_4_gigabytes(replicas: int, shards: int) -> None:
     """Muon's all-to-all among 4,096 is 17 million messages at once."""
     code = f"""
-import resource
+from simdist.engines.engine import peak_rss_bytes
 from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.estimate.core import plan
 on = {{"mesh.replicas": {replicas}, "mesh.shards": {shards}}}
 rules = {{"optimizer.name": ["adamw", "muon", "dion", "orth_dion"]}}
 for point in build_plan_scenarios("llama3-405b", on, rules).values():
     assert plan(point).parameters == 405853388800
-assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss < 4e6
+assert peak_rss_bytes() < 4e9
 """
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
 
