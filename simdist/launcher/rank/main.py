@@ -218,8 +218,8 @@ def _set_environment(spec: ScriptSpec, rank: int) -> None:
 
 def _yield_to_hub() -> None:
     """Keep this process from preempting the hub that has woken it, while other ranks still wait for their replies."""
-    if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(OSError):  # some sandboxes allow only one policy
+    with suppress(OSError):  # a sandbox may forbid either call
+        if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
