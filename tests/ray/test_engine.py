@@ -315,7 +315,7 @@ def test_ray_kill_error_names_the_actor(tmp_path: Path) -> None:
 
     def killed() -> None:
         for _ in engine.steps(1, 2000):
-            ray.kill(engine._group._actors[0])  # type: ignore[attr-defined]  # as above
+            ray.kill(engine._group._actors[0])
 
     with engine, pytest.raises(WorkersLost, match=r"actor 0, .*workers 0 to 1, died"):
         killed()
