@@ -178,10 +178,13 @@ def with_store(use):
 
 
 def count_keys(store):
+    # A TCPStore does not acknowledge a write. Only reading the key back shows that the server has it.
+    store.get("a")
     dist.barrier()
     before = store.num_keys()
     dist.barrier()
     store.set("b", "")
+    store.get("b")
     dist.barrier()
     added = store.num_keys() - before
     dist.barrier()
