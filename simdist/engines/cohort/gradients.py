@@ -140,7 +140,8 @@ class WorkerGradients:
         params = self._at_worker(self._params, workers[0])
         total: Params = {}
         losses = []
-        for first in range(0, len(workers), step := self._sizes.concat_chunk_size(self._kept(workers[0]))):
+        step = self._sizes.concat_chunk_size(self._kept(workers[0], params))
+        for first in range(0, len(workers), step):
             members = workers[first : first + step]
             for micro_index, micro in enumerate(self._joined_batches(members)):
                 if self.objective.verify_joins:
@@ -159,8 +160,8 @@ class WorkerGradients:
         """Yield per-worker gradients in order, one chunk at a time."""
         step = 1
         if self.objective.vectorises:
-            kept = self._kept(workers[0])
-            step = self._sizes.vmap_chunk_size(kept, self._at_worker(self._params, workers[0]))
+            params = self._at_worker(self._params, workers[0])
+            step = self._sizes.vmap_chunk_size(self._kept(workers[0], params), params)
         for first in range(0, len(workers), step):
             members = workers[first : first + step]
             vectorize = len(members) > 1 or self.objective.stacked_loss is not None
@@ -247,12 +248,10 @@ class WorkerGradients:
             data = tree_map(lambda *parts: torch.cat(parts), *(micro.data for micro in micros))
             yield MicroBatch(data, micros[0].draw)
 
-    def _kept(self, worker: int) -> int:
+    def _kept(self, worker: int, params: Params) -> int:
         if self._sizes.chunk is not None:
             return 0
-        return self._sizes.activation_bytes(
-            self.objective, self._at_worker(self._params, worker), self.objective.batches(worker)[0]
-        )
+        return self._sizes.activation_bytes(self.objective, params, self.objective.batches(worker)[0])
 
     def _at_worker(self, values: Params, worker: int) -> Params:
         return {name: self._at(x, worker) for name, x in values.items()}
