@@ -350,7 +350,7 @@ def run_calls(rank: int, real: bool) -> dict[str, dict[str, object]]:
             continue
         try:
             results[name] = {"returned": to_plain(row.run(rank))}
-        except Exception as error:
+        except Exception as error:  # the type of any error is the result to compare with gloo
             results[name] = {"raised": type(error).__name__}
             print(f"rank {rank}, {name}: {error!r}")
         simdist.log(end_step=True)

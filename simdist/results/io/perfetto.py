@@ -174,7 +174,7 @@ class PerfettoTrace:
                 **({"pipeline": self._pipeline} if self._pipeline else {}),
             },
         }
-        path.write_bytes(to_json(trace))  # five times as fast as the json module, for each retimed network
+        path.write_bytes(to_json(trace))  # the json module is slow, and each retimed network has a trace
 
     # -- events ------------------------------------------------------------------------------------------------------
 
