@@ -99,6 +99,16 @@ LATER_GUIDES = {
     "simdist/schedules/local/slowmo.py": HSDP | use_schedule("@SlowMo", every=2),
     **{f"scenarios/{name}.py": OWN_SCENARIO for name in ("fedbr", "fedimpro", "sfprompt", "scripts/orth_dion")},
 }
+FOURTH_GUIDES = {
+    **LATER_GUIDES,
+    **CUSTOM_SCENARIOS,
+    **{f"scenarios/{name}.py": OWN_SCENARIO for name in ("federated_pca", "federated_pgd", "saf_mesa")},
+    "simdist/codecs/threshold.py": use_codec("@Threshold"),
+    "simdist/contrib/fsgld.py": use_schedule("@FSGLD", every=1, clients=2)
+    | {"workload": DIGITS, "mesh": {"replicas": 2}},
+    "simdist/contrib/proxskip.py": use_schedule("@ProxSkip", probability=0.5),
+    "simdist/workloads/decoder_task.py": SPLIT_DECODER,
+}
 #: By release and file: the changes to BASE that train with the copy.
 EXAMPLES = {
     "b096ffa": {
@@ -137,15 +147,12 @@ EXAMPLES = {
         | {"workload": TEXT | {"name": "byte_gpt"}, "mesh": {"stages": 2}},
         "simdist/workloads/decoder.py": SPLIT_DECODER,
     },
-    "02774dd4": {
-        **LATER_GUIDES,
-        **CUSTOM_SCENARIOS,
-        **{f"scenarios/{name}.py": OWN_SCENARIO for name in ("federated_pca", "federated_pgd", "saf_mesa")},
-        "simdist/codecs/threshold.py": use_codec("@Threshold"),
-        "simdist/contrib/fsgld.py": use_schedule("@FSGLD", every=1, clients=2)
-        | {"workload": DIGITS, "mesh": {"replicas": 2}},
-        "simdist/contrib/proxskip.py": use_schedule("@ProxSkip", probability=0.5),
-        "simdist/workloads/decoder_task.py": SPLIT_DECODER,
+    "02774dd4": FOURTH_GUIDES,
+    # The other examples of this release are the same files as in the previous one.
+    "f1ff3b83": {
+        path: FOURTH_GUIDES[path]
+        for path in FOURTH_GUIDES
+        if Path(path).stem in ("module_task", "async_server", "gossip", "orth_dion", "decoder_task")
     },
 }
 

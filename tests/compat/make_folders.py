@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
-RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4")
+RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -82,6 +82,9 @@ INPUTS = {
 }
 #: Folders that keep a retiming, besides ``run``.
 RETIMED = ("imported", "imported_launch", "shapes", "extended")
+SITES = "--sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms"
+#: The retimings that the sweep ``ranks`` keeps.
+SWEEP_RETIMINGS = ("--over=network.bandwidth=1Mbit/s,100Mbit/s", "--set=overlap.policy=fsdp")
 COMMANDS = {
     "run": "run tiny.yaml --quiet --out=run",
     "events": "run events.yaml --quiet --out=events",
@@ -94,10 +97,10 @@ COMMANDS = {
     "--seeds=100 --trials=2",
     **{name: f"run {name}.yaml --quiet --out={name}" for name in SCHEDULE_RUNS},
     "launch": r"launch --workers=2 --out=launch --wire=all_reduce=bf16 --loss-pattern=loss\s(\S+) train.py",
-    "ranking": "plan model.yaml --sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms --tokens=1M --compare --out=ranking",
+    "ranking": f"plan model.yaml {SITES} --tokens=1M --compare --out=ranking",
     "link": "calibrate iperf3_bidir.txt ping.txt --out=link.yaml",
     "cluster": "calibrate nccl_1x4.txt --out=cluster.yaml",
-    "imported": "plan model.yaml --sites=2 --gpus-per-site=2 --link=1Gbit/s,30ms --set=schedule.name=diloco "
+    "imported": f"plan model.yaml {SITES} --set=schedule.name=diloco "
     "--set=schedule.every=4 --losses=curve.csv --out=imported",
     "imported_launch": "launch --shapes-only --workers=2 --losses=curve.csv --out=imported_launch train.py",
     "shapes": "launch --shapes-only --max-steps=3 --workers=2 --out=shapes train.py",
@@ -106,9 +109,14 @@ COMMANDS = {
     "unequal": "plan model.yaml --site=2xh100 --site=1xa100,500Mbit/s,up=50Mbit/s,20ms --link=1Gbit/s,30ms "
     "--tokens=1M --compare --out=unequal",
     **{f"{kind}_retiming": f"retime {kind} --over=network.bandwidth=10Mbit/s" for kind in RETIMED},
+    "ranks": "sweep tiny.yaml --quiet --out=ranks --set=mesh.replicas=2 --set=compute.device=h100 "
+    "--over=optimizer.rank=2,4",
+    **{f"ranks_retiming_{index}": f"retime ranks {options}" for index, options in enumerate(SWEEP_RETIMINGS)},
+    "sites_launch": f"launch --workers=4 {SITES} --out=sites_launch train.py",
+    "zero": f"plan model.yaml {SITES} --set=mesh.sharding=gradients --set=accumulate=2 --out=zero",
 }
 #: The first command that a release lacks; it lacks the later ones too.
-FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline", "57853e25": "imported"}
+FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline", "57853e25": "imported", "02774dd4": "ranks"}
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
 TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE}
 

@@ -79,6 +79,18 @@ LORA = FOLDER_MODEL | {
     "corpus": "file:tests/compat/fixtures/chat.jsonl",
     "lora": {"rank": 2, "target_modules": ["q_proj", "v_proj"]},
 }
+#: The compressors by role keep residuals, and the codecs round stochastically.
+RECIPE = {
+    "workload": TEXT,
+    "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 1, "form": "momentum", "factor_codec": "int4(bucket=8)"},
+    "compression": {
+        "replicas": {
+            "groups": {"embedding": "touched_rows(codec=int4)", "head": "error_feedback(codec=int4)", "*": "bf16"}
+        }
+    },
+    # Rounding differences between processors are then too small to change a quantized value.
+    "dtype": "float64",
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -103,6 +115,7 @@ CASES = {
     "bart": {"workload": BART, "mesh": {"replicas": 1}},
     **{name: {"workload": workload, "mesh": {"replicas": 1}} for name, workload in RESOLVED_DIFFERENTLY.items()},
     "lora-chat": {"workload": LORA, "schedule": {"name": "diloco", "every": 2}},
+    "zero1-recipe": RECIPE | {"mesh": {"replicas": 2, "shards": 2, "sharding": "optimizer"}},
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "sparseloco": {"schedule": {"name": "sparseloco", "every": 2}},

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
 
 FIXTURES = Path(__file__).with_name("fixtures")
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
+LATER_RELEASES = ("02774dd4", "f1ff3b83")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -31,8 +32,12 @@ CHECKPOINTED = [
     "2592e72/async_server",
     "2592e72/gossip",
     "57853e25/orth_dion-fsdp",
-    *(f"{release}/noisy-{name}" for release in ("57853e25", "02774dd4") for name in SCHEDULE_RUNS),
-    *(f"02774dd4/{name}" for name in ("orth_dion-fsdp", "demo-ddp", "sparseloco", "async_server")),
+    *(f"{release}/noisy-{name}" for release in ("57853e25", *LATER_RELEASES) for name in SCHEDULE_RUNS),
+    *(
+        f"{release}/{name}"
+        for release in LATER_RELEASES
+        for name in ("orth_dion-fsdp", "demo-ddp", "sparseloco", "async_server")
+    ),
 ]
 
 
@@ -83,6 +88,18 @@ def test_resume_on_another_mesh(case, changes, tmp_path):
     resume(run, changes | {"steps": 5}, False)
     resume(run, {"steps": 7}, False)
     assert_original_losses(run)
+
+
+def test_zero1_run_resumes_with_the_residuals_of_its_recipe(tmp_path, monkeypatch):
+    run = copy_run("f1ff3b83/zero1-recipe", tmp_path)
+    shutil.copytree(FIXTURES / "corpus", tmp_path / "tests/compat/fixtures/corpus")
+    monkeypatch.chdir(tmp_path)
+    before = pd.read_parquet(run / CHECKPOINT / "steps.parquet")
+    resume(run, {}, False)
+    steps = pd.read_parquet(run / "steps.parquet")
+    assert steps[before.columns][:INTERRUPT_AT].equals(before)
+    # The run is in float64, and a lost residual changes its losses only slightly.
+    assert steps.train_loss.tolist() == pytest.approx(read_json(run / "losses.json"), rel=1e-8)
 
 
 def test_event_driven_run_without_checkpoint_restarts(tmp_path):

@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import nullcontext
+from itertools import product
 from pathlib import Path
 
 import pandas
@@ -16,15 +17,24 @@ from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_r
 from simdist.results.reporting.headline import state_conclusion
 from simdist.runs.reruns import keep_stored_speeds
 from simdist.scenario.overrides import override
-from tests.compat.make_folders import COMMANDS, FIXTURES, RETIMED, SCENARIO, SCHEDULE_RUNS, STUDY, write_inputs
+from tests.compat.make_folders import (
+    COMMANDS,
+    FIXTURES,
+    RETIMED,
+    SCENARIO,
+    SCHEDULE_RUNS,
+    STUDY,
+    SWEEP_RETIMINGS,
+    write_inputs,
+)
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4}
-FORMATS = REVISIONS | {"02774dd4": 3}
-#: Earlier releases timed the passes on a GPU by their MFU, which a comparison must show.
-CORRECTED_DEFAULTS = {"compute.software": [None, "fused"]}
-LAUNCHES = ("launch", "imported_launch", "shapes")
+REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5}
+FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4}
+#: Releases before 0.4.0 timed the passes on a GPU by their MFU, which a comparison must show.
+CORRECTED_DEFAULTS = {release: {"compute.software": [None, "fused"]} for release in REVISIONS} | {"f1ff3b83": {}}
+LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
@@ -33,8 +43,9 @@ FOLDERS = [
 ]
 each_release = pytest.mark.parametrize("release", REVISIONS)
 second_release = pytest.mark.parametrize("release", ["2592e72"])
-since_third_release = pytest.mark.parametrize("release", ["57853e25", "02774dd4"])
-fourth_release = pytest.mark.parametrize("release", ["02774dd4"])
+since_third_release = pytest.mark.parametrize("release", ["57853e25", "02774dd4", "f1ff3b83"])
+since_fourth_release = pytest.mark.parametrize("release", ["02774dd4", "f1ff3b83"])
+fifth_release = pytest.mark.parametrize("release", ["f1ff3b83"])
 
 
 @pytest.fixture
@@ -91,7 +102,7 @@ def assert_same_timing(folder, stored):
 
 
 @pytest.mark.sample(2)
-@fourth_release
+@since_fourth_release
 @pytest.mark.parametrize("kind", ["run", "plan", "launch", *SCHEDULE_RUNS, *RETIMED])
 def test_retiming_repeats_the_stored_times(cli, kind):
     cli(f"retime {kind} --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
@@ -100,7 +111,35 @@ def test_retiming_repeats_the_stored_times(cli, kind):
         assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path(kind, "retimed/bandwidth=10Mbit-s"))
 
 
-@fourth_release
+@pytest.mark.sample(1)
+@fifth_release
+@pytest.mark.parametrize("kind", ["zero", "sites_launch", "ranks/rank=2"])
+def test_retiming_repeats_the_stored_times_of_gpus(cli, kind):
+    cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
+    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
+
+
+@pytest.mark.slow
+@fifth_release
+def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
+    stored = FIXTURES / release / "folders"
+    before = snapshot("ranks", "rank=*/**/*")
+    cli(COMMANDS["ranks"])
+    assert Path(cli("report ranks")["report"]).is_file()
+    assert before.items() <= snapshot("ranks").items()
+    assert {1e6, 1e8} <= set(compare([Path("ranks")]).timings.panel_bandwidths())
+
+    retimings = list(Path("ranks").glob("*/retimed/*"))
+    assert len(retimings) == 6
+    for folder in retimings:
+        shutil.rmtree(folder)
+    for options in SWEEP_RETIMINGS:
+        cli(f"retime ranks {options}")
+    for folder in retimings:
+        assert_same_timing(folder, stored / folder)
+
+
+@since_fourth_release
 def test_extended_event_driven_run_extends_again(cli):
     cli("resume extended --quiet --set=steps=7")
     extended, whole = simdist.load("extended"), simdist.load("gossip")
@@ -123,16 +162,16 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
 def test_new_defaults_are_not_differences(cli, release, kind):
     cli(COMMANDS[kind].replace("--out=", "--out=new_"))
     result = cli(f"compare {kind} new_{kind}")
-    assert result["settings"] == CORRECTED_DEFAULTS
+    assert result["settings"] == CORRECTED_DEFAULTS[release]
     assert result["numerics_revisions"] == [REVISIONS[release], NUMERICS_REVISION]
     assert bool(result["notices"]) == (release == "b096ffa" and kind != "plan")
 
 
 @pytest.mark.sample(1)
 @each_release
-def test_new_key_with_another_value_is_a_difference(cli, call):
+def test_new_key_with_another_value_is_a_difference(cli, call, release):
     cli("run tiny.yaml --quiet --set=accumulate=2 --out=new")
-    assert cli("compare run new")["settings"] == {"accumulate": [1, 2], **CORRECTED_DEFAULTS}
+    assert cli("compare run new")["settings"] == {"accumulate": [1, 2], **CORRECTED_DEFAULTS[release]}
     status, _, errors = call(*COMMANDS["sweep"].split(), "--set=accumulate=2")
     assert status == 2
     assert "accumulate" in errors
@@ -161,7 +200,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    assert simdist.load("sweep/seed=2").scenario.compute.software is None
+    assert simdist.load("sweep/seed=2").scenario.compute.software == ("fused" if release == "f1ff3b83" else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]
@@ -184,9 +223,9 @@ def test_rerun_repeats_the_stored_results(cli, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(keep=["57853e25-ranking", "02774dd4-unequal"])
+@pytest.mark.exhaustive(keep=["57853e25-ranking", "02774dd4-unequal", "f1ff3b83-ranking"])
 @pytest.mark.parametrize(
-    ("release", "kind"), [("57853e25", "ranking"), ("02774dd4", "ranking"), ("02774dd4", "unequal")]
+    ("release", "kind"), [("57853e25", "ranking"), *product(["02774dd4", "f1ff3b83"], ["ranking", "unequal"])]
 )
 def test_ranked_plan_is_planned_again_with_the_stored_results(cli, release, kind):
     stored = json.loads(Path(kind, "plan.json").read_text())["methods"]
@@ -233,6 +272,7 @@ def rename_methods():
         ("2592e72", ["Paper", "Code"]),
         ("57853e25", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("02774dd4", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("f1ff3b83", ["Orth-Dion", "Orth-Dion (momentum)"]),
     ],
 )
 def test_repeat_and_extend_study(cli, labels):

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.resu
 
 FOLDER_RUNS = [
     *(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY),
-    *("57853e25/folder-width", "57853e25/folder-window", "02774dd4/folder-width"),
+    *("57853e25/folder-width", "57853e25/folder-window", "02774dd4/folder-width", "f1ff3b83/folder-width"),
 ]
 
 
@@ -69,8 +69,9 @@ def test_rerun_plan_and_parameters_use_the_former_model(case, tmp_path):
         assert simdist.plan(str(run)).parameters == simdist.plan(str(again.folder)).parameters == untied
 
 
-def test_lora_run_on_chat_records_opens_and_resumes(tmp_path):
-    run = copy_run("02774dd4/lora-chat", tmp_path)
+@pytest.mark.parametrize("release", test_checkpoints.LATER_RELEASES)
+def test_lora_run_on_chat_records_opens_and_resumes(release, tmp_path):
+    run = copy_run(f"{release}/lora-chat", tmp_path)
     before = simdist.load(run).parameters
     resumed = simdist.resume(run, progress=False)
     assert_original_losses(run)

@@ -1,0 +1,26 @@
+"""Checkpoints that ``simdist.optim`` saved on two replicas in release 0.4.0 continue to the same parameters."""
+
+import json
+import shutil
+
+import pytest
+
+from simdist.registry import load_file
+from tests.compat.make_folders import FIXTURES
+from tests.optim.torchrun import run_torchrun
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = FIXTURES / "f1ff3b83/optimizer_checkpoints.py"
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+def test_every_form_continues_to_the_released_parameters(ranks, tmp_path):
+    folder = shutil.copytree(SCRIPT.with_suffix(""), tmp_path / "checkpoints")
+    run_torchrun(ranks, str(SCRIPT), "resume", folder)
+    for name, (_, forms) in load_file(SCRIPT).CASES[ranks].items():
+        expected = json.loads((folder / name / "expected.json").read_text())
+        resumed = json.loads((folder / name / "resumed.json").read_text())
+        for form in forms:
+            # The model is in float64, so processors agree well within this tolerance.
+            assert resumed[form] == pytest.approx(expected[form], abs=1e-7), (name, form)
