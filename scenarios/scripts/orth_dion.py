@@ -4,7 +4,7 @@ torchrun --nproc-per-node 4 scenarios/scripts/orth_dion.py --shards 2
 simdist launch --workers 4 scenarios/scripts/orth_dion.py --shards 2
 simdist run scenarios/scripts/orth_dion.py
 
---compress sends 4-bit factors, the embedding's touched rows and an 8-bit head, as in docs/compression.md.
+--compress sends 4-bit factors, the embedding's touched rows and an 8-bit head, as scenarios/orth_dion_ranks.py does.
 """
 
 import argparse

@@ -85,7 +85,7 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
         form: ``momentum`` changes three defaults, to ``error_feedback: code``, ``beta: 0.5`` and ``scale: spectral``.
-            This trains better than the ``paper``'s defaults on small models (docs/findings.md).
+            With that scale, it trains better than the ``paper``'s error feedback on small models (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"

@@ -48,7 +48,7 @@ _MUON = {"optimizer": {"name": "muon", "lr": 0.02}}
 # The README of microsoft/dion reports that rank 1/4 nearly matches full rank at 3B parameters. It only expects lower
 # ranks to work, from 10B.
 _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4}}
-# Starting points of the learning rate search, from scenarios/low_communication_study.py.
+# Starting points of the learning rate search, near the values that scenarios/low_communication_study.py tunes.
 _MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
 _MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
 _ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
@@ -58,7 +58,7 @@ _FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
 _FOUR_BIT_ORTH_DION = Candidate(
     "Orth-Dion, 4-bit",
     {
-        "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4},
+        "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4, "auxiliary": {"lr": 0.005}},
         "compression.replicas": {"groups": {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}},
     },
     "optimizer.rank_fraction",
