@@ -1,4 +1,4 @@
-"""``docs/findings/`` agrees with the committed CSV files, and the main scenario uses the tuned settings."""
+"""``docs/findings/`` agrees with the committed CSV files."""
 
 from __future__ import annotations
 
@@ -13,10 +13,8 @@ import pytest
 
 import simdist
 from analysis.findings import collect, figures, overlap, recompute, studies
-from scenarios import bandwidth_vs_convergence
 from simdist.results.compare.best_method import build_target_map
 from simdist.results.compare.comparison import compare_runs
-from simdist.scenario.loading import override
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.loading import apply_quick_overrides
 from simdist.studies.validation import check_study
@@ -46,12 +44,6 @@ def test_every_number_of_the_page_is_in_the_tables() -> None:
     interval = re.compile(r"[\d.]+ ± [\d.]*\d")
     assert not {*interval.findall(said)} - {*interval.findall(tables)}
     assert not [line for line in PAGE.splitlines() if re.match(r"\|.*( s|bit/s) \|$", line) and line not in tables]
-
-
-def test_the_main_job_has_the_settings_that_were_chosen() -> None:
-    study = studies.large()
-    for label, rule in bandwidth_vs_convergence.BEST.items():
-        assert rule.model_dump() == override(study.base, study.methods[label]).optimizer.model_dump()
 
 
 @pytest.mark.sample(2)

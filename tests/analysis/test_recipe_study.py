@@ -67,11 +67,11 @@ def test_every_figure_of_the_page_is_in_the_tables():
 
 
 @pytest.mark.parametrize("model", ["llama3.2-1b", "llama3-8b"])
-def test_rankings_plan_the_best_recipe(model):
+def test_rankings_adapt_the_best_recipe_to_the_tables(model):
+    """``tests/pages/test_measured_settings.py`` compares all other settings."""
     (scenario,) = build_plan_scenarios(model, {"mesh.replicas": 2}, {}).values()
     best = outcomes.find_best_recipe(outcomes.summarize_endings(pd.read_csv(HERE / "budgets.csv")))
     arm = design.build_arms(scenario.workload.width, scenario.workload.tied)[best]
     (candidate,) = (one for one in list_candidates(scenario) if one.label == "Orth-Dion, 4-bit")
     measured, planned = (override(scenario, one.settings) for one in (arm, candidate))
-    assert planned.optimizer.model_dump(exclude={"auxiliary"}) == measured.optimizer.model_dump(exclude={"auxiliary"})
     assert measured.compression.replicas.groups.items() <= planned.compression.replicas.groups.items()

@@ -1,0 +1,178 @@
+"""Every place that presents settings as measured, with the study and the method that measured them.
+
+A place is a source file, or a page's section as ``PAGE#HEADING``. One that cites a study must be listed in ``CLAIMS``
+or in ``NOT_MEASURED``; ``test_measured_settings.py`` says what counts as citing.
+"""
+
+import json
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from typing import NamedTuple
+from unittest.mock import patch
+
+import pandas as pd
+
+from analysis.findings import studies
+from analysis.findings.recipes import design, outcomes
+from scenarios import bandwidth_vs_convergence, low_communication, low_communication_study, rank_mismatch
+from simdist import Scenario
+from simdist.runs.estimate.candidates import BASELINE, list_candidates, select_precision
+from simdist.scenario.overrides import override
+from tests.pages.blocks import ROOT, blocks_of
+
+FINDINGS = ROOT / "analysis" / "findings"
+GUIDE = "docs/compression.md"
+TORCHRUN = "Run it under torchrun"
+
+
+class Claim(NamedTuple):
+    """Settings that a place presents as those of a study's method.
+
+    Attributes:
+        measured: Returns the scenario that the study ran.
+        presented: Given that scenario, returns the one that a reader of the place gets.
+        exceptions: The keys or sections that the place does not take from the study, with the reason for each.
+    """
+
+    place: str
+    method: str
+    measured: Callable[[], Scenario]
+    presented: Callable[[Scenario], Scenario]
+    exceptions: Mapping[str, str] = {}
+
+
+def read_tuned_values(folder, method):
+    trials = pd.read_csv(FINDINGS / folder / "tuning.csv")
+    (settings,) = set(trials[trials.chosen & (trials.method == method)].settings)
+    return json.loads(settings)
+
+
+def build_tuned_method(study, folder, method):
+    """Return a study's method with the values that ``folder/tuning.csv`` marks as chosen."""
+    settings = study()
+    return override(settings.base, {**settings.methods[method], **read_tuned_values(folder, method)})
+
+
+@cache
+def read_recipe_runs():
+    return pd.read_csv(FINDINGS / "recipes" / "budgets.csv")
+
+
+@cache
+def find_best_recipe():
+    return outcomes.find_best_recipe(outcomes.summarize_endings(read_recipe_runs()))
+
+
+@cache
+def build_best_recipe():
+    label = find_best_recipe()
+    study = design.build_study(label, read_tuned_values("recipes", design.build_arms()[label].parent or label))
+    return override(study.base, study.methods[label])
+
+
+def keep_job(scenario):
+    """Return a scenario's model, mesh and length with the defaults of all else, so that an omitted setting shows."""
+    job = {key: scenario.to_dict()[key] for key in ("workload", "mesh", "steps")}
+    return Scenario.from_dict(job | BASELINE)
+
+
+def run_snippet(section):
+    """Execute the only Python block in a section of the compression guide, and return its names."""
+    (block,) = (one for one in blocks_of(GUIDE) if (one.language, one.section) == ("python", section))
+    names = {}
+    exec(block.text, names)
+    return names
+
+
+def apply_recipe_snippet(measured):
+    sections = {key: value for key, value in run_snippet("").items() if key in Scenario.model_fields}
+    return override(keep_job(measured), sections)
+
+
+def apply_torchrun_snippet(measured):
+    def translate_arguments(params, *, replicas, wire=None, compression=None, **settings):
+        assert replicas is params
+        return {"optimizer": {"name": "orth_dion", **settings}, "wire": wire or {}, "compression.replicas": compression}
+
+    with patch("simdist.optim.OrthDion", translate_arguments):
+        return override(keep_job(measured), run_snippet(TORCHRUN)["make_optimizer"](object()))
+
+
+def apply_ranked_candidate(measured):
+    job = keep_job(measured)
+    (candidate,) = (one for one in list_candidates(job) if one.label == "Orth-Dion, 4-bit")
+    return override(job, {**select_precision(job, ()), **candidate.settings})
+
+
+def apply_momentum_form(measured):
+    others = {
+        key: x for key, x in measured.to_dict()["optimizer"].items() if key not in ("error_feedback", "beta", "scale")
+    }
+    return Scenario.from_dict(measured.to_dict() | {"optimizer": others | {"form": "momentum"}})
+
+
+def select_method(script, method, measured):
+    sweep = script.sweep()
+    return override(sweep.base, sweep.methods[method])
+
+
+def list_script_claims(script, study, folder, methods, exceptions):
+    """Return a claim for each of the ``methods`` in a gallery script's sweep."""
+    place = script.__name__.replace(".", "/") + ".py"
+    return [
+        Claim(
+            place,
+            method,
+            partial(build_tuned_method, study, folder, method),
+            partial(select_method, script, method),
+            exceptions,
+        )
+        for method in methods
+    ]
+
+
+ONE_SHARD = {"wire.factors": "it has no effect on the study's mesh, which has no shards"}
+RANK_MISMATCH = {
+    **dict.fromkeys(["optimizer.rank", "optimizer.rank_fraction"], "rank 16 is a quarter of the width"),
+    **dict.fromkeys(["mesh", "workload.batch"], "four workers divide the same global batch"),
+    **dict.fromkeys(["workload.corpus", "workload.validation_batches"], "it trains on PyTorch's sources"),
+}
+CLAIMS = [
+    Claim(f"{GUIDE}#", "best recipe", build_best_recipe, apply_recipe_snippet, ONE_SHARD),
+    Claim(
+        f"{GUIDE}#{TORCHRUN}",
+        "best recipe",
+        build_best_recipe,
+        apply_torchrun_snippet,
+        ONE_SHARD | {"lr_schedule": "the script adds its own scheduler"},
+    ),
+    Claim(
+        "simdist/runs/estimate/candidates.py",
+        "best recipe",
+        build_best_recipe,
+        apply_ranked_candidate,
+        {"lr_schedule": "all rows of a ranking keep the user's"},
+    ),
+    Claim(
+        "simdist/optimizers/orth_dion.py",
+        studies.LOW_RANK,
+        partial(build_tuned_method, studies.small, "small", studies.LOW_RANK),
+        apply_momentum_form,
+        {"optimizer.form": "the study spells out the settings that it stands for"},
+    ),
+    *list_script_claims(bandwidth_vs_convergence, studies.large, "alone", bandwidth_vs_convergence.BEST, {}),
+    *list_script_claims(
+        low_communication,
+        low_communication_study.study,
+        "low_communication",
+        low_communication_study.METHODS,
+        dict.fromkeys(["steps", "lr_schedule.warmup", "workload.validation_batches"], "it is half as long"),
+    ),
+    *list_script_claims(rank_mismatch, studies.small, "small", ["Dion"], RANK_MISMATCH),
+]
+#: Places that cite a study without presenting its results as settings, with the reason.
+NOT_MEASURED = {
+    "scenarios/optimizers_study.py": "it defines a study, and has only the values at which tuning starts",
+    "scenarios/token_budget_study.py": "it defines a study, and has only the values at which tuning starts",
+    "scenarios/published_at_scale.py": "its settings are those of published runs",
+}
