@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shutil
 import subprocess
@@ -44,6 +45,13 @@ def blocks_of(page: str) -> list[Block]:
         *_, section = "", *re.findall(r"(?m)^## (.*)", above)
         blocks.append(Block(page, above.count("\n") + 1, match[1], match[2], section))
     return blocks
+
+
+def docstring_blocks(file: Path) -> list[Block]:
+    """Return the paragraphs of commands in a script's docstring."""
+    head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+    parts = [part for part in head.split("\n\n") if part.strip().startswith(("simdist ", "python ", "torchrun "))]
+    return [Block(str(file.relative_to(ROOT)), 1, "sh", part) for part in parts]
 
 
 def inline_commands(page: str) -> list[str]:

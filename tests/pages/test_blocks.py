@@ -32,7 +32,17 @@ from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.launch_settings import configure_launch
 from simdist.scenario.loading import load_scenario, load_sweep, parse_over, parse_set
-from tests.pages.blocks import BLOCKS, FINE_TUNING, PAGES, ROOT, SHELLS, Block, commands, inline_commands
+from tests.pages.blocks import (
+    BLOCKS,
+    FINE_TUNING,
+    PAGES,
+    ROOT,
+    SHELLS,
+    Block,
+    commands,
+    docstring_blocks,
+    inline_commands,
+)
 from tests.pages.not_run import NOT_RUN, reason
 from tests.pages.workspace import CUT, SHOWN, key_of, populate
 
@@ -167,9 +177,7 @@ def test_shell_block_is_valid(block: Block, workspace: Path) -> None:
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("file", sorted(ROOT.glob("scenarios/*.py")), ids=lambda file: file.stem)
 def test_scenario_docstring_commands_are_valid(file: Path, workspace: Path) -> None:
-    head = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
-    parts = [part for part in head.split("\n\n") if part.strip().startswith(("simdist ", "python "))]
-    blocks = [Block(file.name, 1, "sh", part) for part in parts]
+    blocks = docstring_blocks(file)
     assert blocks
     populate(workspace, "README.md")
     for words in itertools.chain.from_iterable(map(commands, blocks)):
