@@ -63,6 +63,7 @@ _FOUR_BIT_ORTH_DION = Candidate(
     },
     "optimizer.rank_fraction",
     _RANK_FRACTIONS,
+    # The scaled study trains another model for fewer steps, which needs higher rates.
     study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
 )
 
