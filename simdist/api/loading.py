@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from simdist.api.results import Run, Study
+from simdist.api.results import Run, Study, describe_request
 from simdist.api.training import normalize_grid
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
@@ -16,7 +16,7 @@ from simdist.results.figures.print_width import (
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
 from simdist.runs.estimate.site_specs import Cluster
-from simdist.runs.retime.comparison import build_comparison
+from simdist.runs.retime.comparison import build_comparison, note_partial_settings
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
 
@@ -72,13 +72,14 @@ def report(
     Args:
         runs: a run, a study, or folders that contain runs.
         out: folder for ``report.html`` and ``figures/``. Defaults to the closest folder that contains all runs.
-        target: the loss to reach, or a metric as in ``"accuracy=0.9"``. Defaults to the final loss of the first method.
+        target: the loss to reach, or a metric as in ``"accuracy=0.9"``. Defaults to the final loss of the first method
+            or, if only one method or a minority reaches that, to the lowest loss that they share.
         by: dotted config keys by which runs are grouped into the compared methods. Defaults to all keys except the seed
             and tuned hyperparameters.
         settings: overrides of ``network``, ``compute`` and ``overlap`` keys for the table of the bandwidth that each
             method needs to keep its devices busy.
         sites, gpus_per_site, link, cluster: other sites on which to show the runs; see :func:`simdist.run`.
-        retime: dotted timing keys and the values at which to retime the runs first.
+        retime: dotted timing keys and the values at which to retime and show the runs.
         figure_width: the printed width of the figures: ``"column"``, inches, or a length such as ``"84mm"``.
 
     Raises:
@@ -93,7 +94,11 @@ def report(
     if placement or networks:
         out = choose_report_folder(folders, None if out is None else Path(out))
         folders = prepare_report_runs(folders, out, placement, settings or {}, networks, print_notice)
-    comparison = build_comparison(folders, target, by)
+    request: dict[str, Any] = {"retime": networks}
+    if isinstance(runs, Run | Study) and not (placement or networks):
+        request = describe_request([runs] if isinstance(runs, Run) else runs)
+    comparison = build_comparison(folders, target, by, **request, with_alternatives=True)
+    comparison = note_partial_settings(comparison, settings or {})
     folder = choose_report_folder(folders, None if out is None else Path(out))
     return write_report(comparison, folder, tabulate_method_utilization(comparison, settings), inches)
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simdist.errors import InputError
+from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.io.run_reader import Run, align_runs
-from simdist.runs.retime.comparison import build_comparison
+from simdist.runs.retime.comparison import align_gpu_times, build_comparison
+from simdist.runs.retime.run_simulator import RunSimulator
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -28,16 +30,26 @@ class Plots:
     Args:
         runs: the labeled run records.
         folders: the folders of the original training runs, which also contain their retimings.
+        decide: returns a report's comparison of the runs at a target. Defaults to that of ``folders``.
     """
 
-    def __init__(self, runs: Sequence[Run], folders: Sequence[Path]) -> None:
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        folders: Sequence[Path],
+        decide: Callable[[float | str | None], Comparison] | None = None,
+    ) -> None:
         self._runs = runs
-        self._folders = folders
+        self._decide = decide or partial(build_comparison, folders)
 
     @cached_property
     def comparison(self) -> Comparison:
         """The runs grouped by training method, each with the simulated times of the network it was configured with."""
-        return compare_runs([replace(run, retimed=()) for run in align_runs(self._runs)])
+        with block_scenario_imports():
+            runs, alignment = align_gpu_times(
+                [replace(run, retimed=()) for run in align_runs(self._runs)], RunSimulator()
+            )
+        return replace(compare_runs(runs), alignment=alignment)
 
     def loss_vs_steps(self, ax: Axes | None = None) -> Axes:
         """Plot loss against steps."""
@@ -102,33 +114,33 @@ class Plots:
         """Plot the simulated time to reach a target loss at each bandwidth at which the runs were retimed.
 
         Args:
-            target: the loss to reach. Defaults to the final loss of the first method.
+            target: the loss to reach. Defaults to the target of a report.
         """
-        return self._draw("time_vs_bandwidth", ax, build_comparison(self._folders, target))
+        return self._draw("time_vs_bandwidth", ax, self._decide(target))
 
     def speedup_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
         """Plot each method's speedup over the first, in time to a target loss, at each retimed bandwidth.
 
         Args:
-            target: the loss to reach. Defaults to the final loss of the first method or, if only one method or a
-                minority reaches that, to the lowest loss that they share.
+            target: the loss to reach. Defaults to the target of a report.
         """
-        return self._draw("speedup_vs_bandwidth", ax, build_comparison(self._folders, target))
+        return self._draw("speedup_vs_bandwidth", ax, self._decide(target))
 
     def best_method(self, ax: Axes | None = None) -> Axes:
         """Plot the fastest method, or one site alone, for each target loss and bandwidth."""
-        return self._draw("best_method", ax, build_comparison(self._folders))
+        return self._draw("best_method", ax, self._decide(None))
 
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
         # matplotlib is slow to import
-        from simdist.results.figures.comparison import FIGURE_BUILDERS
+        from simdist.results.figures.comparison import FIGURE_BUILDERS, write_footnote
         from simdist.results.figures.footnote import add_footnote
         from simdist.results.figures.style import use_axes
 
+        comparison = comparison or self.comparison
         with use_axes(ax):
-            drawn = FIGURE_BUILDERS[name](comparison or self.comparison)
+            drawn = FIGURE_BUILDERS[name](comparison)
         axes = _get_first_axes(drawn, ax)
-        add_footnote(axes, (comparison or self.comparison).origin, inside=ax is not None)
+        add_footnote(axes, write_footnote(drawn, comparison), inside=ax is not None)
         return axes
 
 

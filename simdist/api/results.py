@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, overload
 
 from simdist.api.dataframes import concat_frames, frame_from_rows, read_frame
 from simdist.api.plots import Plots
-from simdist.api.target_times import tabulate_target_times
+from simdist.api.target_times import tabulate_fastest, tabulate_target_times
 from simdist.errors import InputError, suggest, warn_caller
 from simdist.files.import_trust import block_bundled_imports, block_scenario_imports
 from simdist.named_config import to_plain_data
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs, label_runs
 from simdist.results.compare.labels import find_differing_settings
 from simdist.results.compare.warnings import describe_revisions
@@ -24,6 +25,7 @@ from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_ru
 from simdist.results.numerics import NumericsWarning
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.site_options import SiteOptions
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
@@ -49,6 +51,7 @@ class Run:
         parameters: the final parameters, if they are still in memory. Otherwise they are loaded from the folder.
         trained: the folder of the original training run. Defaults to this run's folder.
         asked: whether this process started the run, in which case the user code that it refers to is trusted.
+        retime: the timing keys and values at which that call retimed the run. Plots and reports prefer them.
     """
 
     def __init__(
@@ -58,12 +61,14 @@ class Run:
         trained: Path | None = None,
         *,
         asked: bool = False,
+        retime: Mapping[str, list[Any]] | None = None,
     ) -> None:
         self.record = record
         self.folder = record.path
         self._parameters = parameters
         self._training_folder = trained or record.path
         self._trusted = asked
+        self._retime = retime or {}
 
     @cached_property
     def steps(self) -> DataFrame:
@@ -239,7 +244,8 @@ class Study(Sequence[Run]):
         """Return one row per method, seed, bandwidth and target, with each method at its best hyperparameters.
 
         The columns are ``method``, ``seed``, ``bandwidth`` (bit/s; the run's own and its retimings'), ``target`` and
-        the simulated ``seconds``, which are NaN if the run misses the target.
+        the simulated ``seconds``, which are NaN if the run misses the target. One site alone may be faster than any
+        of these runs; see :meth:`fastest`.
 
         Args:
             target: a loss, a metric as in ``"accuracy=0.9"``, or several. Defaults to the target of a report.
@@ -247,9 +253,22 @@ class Study(Sequence[Run]):
         # A folder may have been retimed since it was read.
         fresh = (read_run(run.folder) if run.folder == run._training_folder else run.record for run in self)
         records = [replace(one, label=mark["run"]) for one, mark in zip(fresh, self._identifiers, strict=True)]
-        if isinstance(target, str) or not isinstance(target, Iterable):
-            return tabulate_target_times(records, [target])
-        return tabulate_target_times(records, list(target))
+        targets = [target] if isinstance(target, str) or not isinstance(target, Iterable) else list(target)
+        return tabulate_target_times(records, targets, self[0]._retime)
+
+    def fastest(self, target: float | str | None = None) -> DataFrame:
+        """Return the conclusion of a report: what reaches the target first in each range of bandwidth.
+
+        The columns are ``from`` and ``to`` (bit/s), ``method`` and ``target``. The method may be one on one site alone,
+        and methods that tie have a row each.
+
+        Args:
+            target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
+        """
+        return tabulate_fastest(self._decide(target))
+
+    def _decide(self, target: float | str | None) -> Comparison:
+        return build_comparison(self.folders, target, **describe_request(self))
 
     @property
     def folders(self) -> list[Path]:
@@ -260,7 +279,7 @@ class Study(Sequence[Run]):
     def plot(self) -> Plots:
         """Plotting methods for the figures of a report."""
         records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._identifiers, strict=True)]
-        return Plots(records, self.folders)
+        return Plots(records, self.folders, self._decide)
 
     def retime(self, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
         """Simulate the timing of all runs under other networks, without training. See :func:`simdist.retime`."""
@@ -303,6 +322,12 @@ class Study(Sequence[Run]):
         return concat_frames(
             (marks, getattr(run, table)) for marks, run in zip(self._identifiers, self._runs, strict=True)
         )
+
+
+def describe_request(runs: Sequence[Run]) -> dict[str, Any]:
+    """Return the arguments of ``build_comparison`` that select the retimings which the user asked of these runs."""
+    retimed = [run.folder for run in runs if run.folder != run._training_folder]
+    return {"retime": runs[0]._retime, "requested": retimed}
 
 
 def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:

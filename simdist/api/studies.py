@@ -159,4 +159,9 @@ def study(
         folder = to_output_folder(out) or existing_folder or create_unique_folder(Path("runs") / resolved.name)
         publish = Exporter(track, board.warn_once)
         outcomes = run_study(resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish)
-    return Study([Run(read_run(folder / "runs" / outcome.point.name), asked=True) for outcome in outcomes])
+    return Study(
+        [
+            Run(read_run(folder / "runs" / outcome.point.name), asked=True, retime=resolved.networks)
+            for outcome in outcomes
+        ]
+    )

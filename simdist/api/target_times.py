@@ -1,35 +1,44 @@
-"""The times to a target loss as a numeric table."""
+"""A comparison's times to the target, and what is fastest, as numeric tables."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from simdist.api.dataframes import frame_from_rows
-from simdist.errors import InputError
-from simdist.results.compare.comparison import compare_runs
+from simdist.errors import InputError, warn_caller
+from simdist.files.import_trust import block_scenario_imports
+from simdist.results.compare.assumptions import split_request
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.results.compare.timings import collect_timings
+from simdist.results.compare.timings import list_bandwidths
+from simdist.results.compare.winners import list_winners
 from simdist.results.io.run_reader import Run, align_runs
+from simdist.runs.retime.comparison import compare_alike, list_retimed_folders
+from simdist.runs.retime.run_simulator import RunSimulator
 
 if TYPE_CHECKING:
     from pandas import DataFrame
 
 
-def tabulate_target_times(runs: Sequence[Run], targets: Sequence[float | str | None]) -> DataFrame:
-    """Return the table of :meth:`simdist.Study.time_to_target`."""
+def tabulate_target_times(
+    runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]]
+) -> DataFrame:
+    """Return the table of :meth:`simdist.Study.time_to_target`, given the grid at which the runs were retimed."""
+    runs = align_runs(runs)
+    stored = {rate for run in runs for rate in (run.bandwidth, *(one.bandwidth for one in run.retimed))}
+    simulator = RunSimulator()
     rows = []
     for given in targets:
-        comparison = compare_runs(align_runs(runs), given)
-        target = comparison.target
-        if not target.exists:
-            raise InputError(f"got no target ({target.rule}); expected runs with losses, and target=LOSS")
-        # The comparison's own timings cover only the methods that fit in a figure.
-        timings = collect_timings([run for method in comparison.methods for run in method.runs])
+        with block_scenario_imports(retime):
+            requested, *_ = split_request(runs, list_retimed_folders(runs, retime)) or [[]]
+            comparison = compare_alike(runs, given, None, requested, simulator)
+        target = _check_comparison(comparison).target
         for method in comparison.methods:
             for run in method.runs:
-                for bandwidth, steps in timings.steps.get(run, {math.nan: run.steps}).items():
+                tables = {rate: steps for rate, steps in list_bandwidths(run).items() if rate in stored}
+                for bandwidth, steps in (tables or {math.nan: run.steps}).items():
                     seconds = time_to_loss(steps, target.loss, target.curve)
                     rows.append(
                         {
@@ -41,3 +50,24 @@ def tabulate_target_times(runs: Sequence[Run], targets: Sequence[float | str | N
                         }
                     )
     return frame_from_rows(rows)
+
+
+def tabulate_fastest(comparison: Comparison) -> DataFrame:
+    """Return the table of :meth:`simdist.Study.fastest`."""
+    target = _check_comparison(comparison).target
+    return frame_from_rows(
+        [
+            {"from": fastest.low, "to": fastest.high, "method": label, "target": float(target.value)}
+            for fastest in list_winners(comparison)
+            for label in fastest.labels
+        ]
+    ).reindex(columns=["from", "to", "method", "target"])
+
+
+def _check_comparison(comparison: Comparison) -> Comparison:
+    """Raise InputError if there is no target, and warn of what a report's headline would say about the timing."""
+    if not comparison.target.exists:
+        raise InputError(f"got no target ({comparison.target.rule}); expected runs with losses, and target=LOSS")
+    for sentence in filter(None, [comparison.timing_differences, comparison.alignment]):
+        warn_caller(sentence, UserWarning)
+    return comparison

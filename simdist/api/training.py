@@ -112,7 +112,7 @@ def run(
             )
         if networks:
             retime_run(folder, networks)
-    return Run(read_run(folder), next(iter(models), None), asked=True)
+    return Run(read_run(folder), next(iter(models), None), asked=True, retime=networks)
 
 
 def _repeat_launch(
@@ -134,7 +134,7 @@ def _repeat_launch(
     export(folder)
     if networks:
         retime_run(folder, networks)
-    return Run(read_run(folder), None, asked=True)
+    return Run(read_run(folder), None, asked=True, retime=networks)
 
 
 def resume(
@@ -256,7 +256,7 @@ def sweep(
             f"{len(failed)} of {len(outcomes)} runs failed; repeat the call with out={str(folder)!r} to retry them, "
             f"or load the others with simdist.load({str(folder)!r}):\n{details}"
         )
-    return Study([Run(read_run(folder / outcome.point.name), asked=True) for outcome in outcomes])
+    return Study([Run(read_run(folder / outcome.point.name), asked=True, retime=networks) for outcome in outcomes])
 
 
 def normalize_grid(over: Mapping[str, Iterable[Any]], argument: str = "over") -> dict[str, list[Any]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,6 @@ from simdist.errors import InputError, suggest
 from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import list_labels, quote_label
-from simdist.results.compare.missed_targets import compare_at_shared_loss
 from simdist.results.figures.comparison import draw_selected
 from simdist.results.figures.print_width import (
     parse_figure_width,
@@ -23,8 +22,8 @@ from simdist.results.figures.print_width import (
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import (
+    build_exported_tables,
     build_report_data,
-    build_tables,
     choose_report_folder,
     shorten_table,
     write_figures,
@@ -35,13 +34,13 @@ from simdist.results.summary_tables.budgets import build_loss_in_time_table
 from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
-from simdist.runs.retime.comparison import build_comparison
+from simdist.runs.retime.comparison import build_comparison, note_partial_settings
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 
 #: Tables printed by ``--verbose``.
-VERBOSE_TABLES = ("winners", "baseline", "methods", "bandwidth_needed")
+VERBOSE_TABLES = ("winners", "assumptions", "baseline", "methods", "bandwidth_needed")
 #: The value of ``--table`` that selects every table.
 ALL = "all"
 
@@ -61,6 +60,7 @@ def report_command(
     trusted: Any = (),
     figure_width: str | None = None,
     figures: str | None = None,
+    retime: Mapping[str, list[Any]] = {},
 ) -> dict[str, Any]:
     """Write the report, print its summary, and return the data of all its tables.
 
@@ -78,6 +78,7 @@ def report_command(
         trusted: see :func:`simdist.runs.retime.comparison.build_comparison`.
         figure_width: the printed width of the figures, such as ``column`` or ``84mm``.
         figures: comma-separated names of the only figures to write, in place of the report and its tables.
+        retime: the timing keys and values at which the user has just had the runs retimed.
 
     Raises:
         InputError: if a path has no runs, a table or figure is unknown, or the output cannot be written safely.
@@ -86,7 +87,8 @@ def report_command(
         raise InputError("--figure writes no tables; expected none of --csv, --latex, --table and --verbose with it")
     inches = parse_figure_width(figure_width, "--figure-width")
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
-    comparison = build_comparison(paths, target, by, trusted)
+    comparison = build_comparison(paths, target, by, trusted, retime=retime, with_alternatives=True)
+    comparison = note_partial_settings(comparison, parse_set(changes))
     folder = choose_report_folder(paths, out)
     tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
     if figures is not None:
@@ -98,7 +100,7 @@ def report_command(
         _print_caveats(comparison)
         return {**build_report_data(comparison), "figures": files}
     utilization = tabulate()
-    all_tables = build_tables(comparison, utilization)
+    all_tables = build_exported_tables(comparison, utilization)
     selected = None if chosen is None else _select_tables(all_tables, chosen)
     page = write_report(comparison, folder, utilization, inches)
     if csv is not None:
@@ -124,10 +126,7 @@ def report_command(
 
 def _print_caveats(comparison: Comparison) -> None:
     sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
-    shared = compare_at_shared_loss(comparison)
-    for caveat in dict.fromkeys(
-        (*comparison.notices(), *comparison.cautions, *(shared.target_cautions if shared else ()))
-    ):
+    for caveat in dict.fromkeys((*comparison.notices(), *comparison.cautions)):
         print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
 
 
@@ -153,7 +152,7 @@ def _write_csv(found: Sequence[Table], folder: Path) -> None:
 
 def _print_summary(comparison: Comparison) -> None:
     print(wrap(state_conclusion(comparison)), end="\n\n")
-    print(format_headline_table(compare_at_shared_loss(comparison) or comparison, get_width()), end="\n\n")
+    print(format_headline_table(comparison, get_width()), end="\n\n")
     print(wrap(" ".join(f"{name}: {text}." for name, text in describe_experiment(comparison).items())))
     for definition in define_labels(comparison):
         print(wrap(definition))

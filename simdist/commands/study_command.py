@@ -59,5 +59,6 @@ def study_command(
             begins=begins,
         )
     print(f"Study folder: {folder}\n")
-    found = report_command([folder], None, target=study.target, verbose=verbose, trusted=to_plain_data(study, KINDS))
+    trusted = to_plain_data(study, KINDS)
+    found = report_command([folder], None, target=study.target, verbose=verbose, trusted=trusted, retime=study.networks)
     return {"folder": str(folder), **found}

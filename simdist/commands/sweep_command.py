@@ -103,7 +103,9 @@ def sweep_command(
 
             board.print_line("Writing the report\n")
             trusted = [scenario.to_dict() for scenario in scenarios]
-            data = report_command([place.local_folder], None, shown=place.display, verbose=verbose, trusted=trusted)
+            data = report_command(
+                [place.local_folder], None, shown=place.display, verbose=verbose, trusted=trusted, retime=retime
+            )
             return {**data, **result}
     return result
 

@@ -60,7 +60,7 @@ def test_closed_form(call, train, case):
     changes, cumulative = CASES[case]
     folder, expected = train(**changes), cumulative[-1] * MODEL / 4
     assert read_summary(folder)[KEY] == expected
-    assert accumulate_slow_link_bytes(read_run(folder), None).tolist() == [MODEL * size for size in cumulative]
+    assert accumulate_slow_link_bytes(read_run(folder)).tolist() == [MODEL * size for size in cumulative]
 
     (plan,) = json.loads(call("plan", "s.yaml", "--set", "steps=4", "--json")[1])["plans"].values()
     assert plan[KEY] == expected

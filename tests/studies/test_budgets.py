@@ -207,7 +207,7 @@ def test_compared_losses_times_and_bytes_are_those_of_finished_runs(kind, finish
             assert time_to_loss(merged.steps, loss) == run.summary["simulated_seconds"]
             assert time_to_loss(slow, loss) == run.retimed[0].steps["simulated_seconds"][-1]
             assert bytes_to_loss(merged.steps, loss) == run.summary["sent_bytes_total"] / 2
-            sent = accumulate_slow_link_bytes(merged, None)[run.summary["steps"] - 1]
+            sent = accumulate_slow_link_bytes(merged)[run.summary["steps"] - 1]
             assert sent == run.cumulative_bottleneck_bytes[-1]
 
 

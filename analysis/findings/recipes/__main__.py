@@ -45,7 +45,7 @@ def train_arms(out: Path, results: Path, quick: bool) -> None:
         study = apply_quick_overrides(study) if quick else study
         folders[label] = run_arm(study, label, out, out / "results", parallel=1)
         if label in design.EXACT:
-            _, seconds = plan_one_site(override(study.base, arm.settings))
+            seconds = plan_one_site(override(study.base, arm.settings)).seconds
             alone.append({"method": label, "step_seconds": seconds[-1] / study.base.steps})
         print(f"{label}: wrote {folders[label]}", flush=True)
     for name in ("budgets.csv", "tuning.csv"):

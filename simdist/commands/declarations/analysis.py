@@ -207,8 +207,8 @@ def report(
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    Runs that differ only in seed and tuned values count as one method. --set prints the bandwidth that each needs
-    under other timing keys.
+    Runs that differ only in seed and tuned values count as one method. --retime shows them under other timing
+    keys; --set changes only the bandwidth that each needs.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results
@@ -240,6 +240,7 @@ def report(
             verbose=verbose,
             figure_width=figure_width,
             figures=figure,
+            retime=networks,
         )
 
 

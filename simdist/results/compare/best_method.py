@@ -15,13 +15,12 @@ import numpy as np
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs
-from simdist.results.compare.interpolation import interpolate_seconds
-from simdist.results.compare.loss_metrics import CurveKind, Target, choose_target, final_loss, loss_curve
+from simdist.results.compare.loss_metrics import Target, final_loss, loss_curve
 from simdist.results.compare.methods import Method
-from simdist.results.compare.one_site import measure_one_site
-from simdist.results.compare.ranking import Ranking, rank_methods
+from simdist.results.compare.one_site import average_one_site
+from simdist.results.compare.ranking import Ranking
 from simdist.results.compare.stored_labels import modernize_scenario
-from simdist.results.compare.timings import Timings, collect_timings, log_seconds_to_targets
+from simdist.results.compare.timings import collect_timings, interpolate_log_times, rank_on_grid
 from simdist.results.io.schemas import Column
 
 #: number of bandwidths and number of target losses in a map
@@ -123,11 +122,6 @@ def build_worker_map(comparison: Comparison) -> WorkerMap | None:
         workers = int(method.runs[0].summary.get("workers", 1))
         by_workers.setdefault(workers, []).append(replace(method, label=place.method))
     target = comparison.target
-    if not target.by_hand:  # the comparison's target covers only the shown methods
-        target = choose_target(
-            [run for method in comparison.methods for run in method.runs],
-            baseline=comparison.baseline.runs if comparison.baseline else (),
-        )
     rankings = {}
     for workers, methods in sorted(by_workers.items()):
         timed = collect_timings([run for method in methods for run in method.runs])
@@ -160,35 +154,14 @@ def _bandwidth_grid(common: Sequence[float]) -> Column:
     return np.geomspace(common[0], common[-1], NUM_BANDWIDTHS)
 
 
-def rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: CurveKind) -> Ranking:
-    """Rank methods by their interpolated times: [targets, rates]."""
-    logs = {method.label: _interpolate_log_times(method, timed, targets, rates, kind) for method in methods}
-    return rank_methods(logs, {method.label: method.settings[0].losses for method in methods})
-
-
 def find_one_site_region(comparison: Comparison, found: TargetMap) -> Any:
     """Return the mask [targets, rates] of the points of a map at which one site beats every method."""
     kind = comparison.target.curve
-    alone = measure_one_site(comparison.shown, comparison.alone, found.targets, kind)
+    alone = average_one_site(comparison.shown, comparison.alone, found.targets, kind)
     if not alone:
         return np.zeros(found.ranking.leader.shape, dtype=bool)
     logs = [
-        _interpolate_log_times(one, comparison.timings, found.targets, found.rates, kind) for one in comparison.shown
+        interpolate_log_times(one, comparison.timings, found.targets, found.rates, kind) for one in comparison.shown
     ]
     across = np.min([np.mean([*by_seed.values()], axis=0) for by_seed in logs], axis=0)
     return np.min([*alone.values()], axis=0)[:, None] < np.exp(across)
-
-
-def _interpolate_log_times(
-    method: Method, timed: Timings, targets: Column, rates: Column, kind: CurveKind
-) -> dict[int, Column]:
-    """Return seed -> log seconds, infinite where it misses a target: [targets, rates]."""
-    [known] = log_seconds_to_targets([method], targets, [*map(timed.at_bandwidth, timed.common)], kind).values()
-    probed = timed.probe_log_seconds(method, targets, kind)
-    logs = {}
-    for index, (seed, own) in enumerate(known.items()):
-        seconds = np.exp(np.column_stack([own, *(one[index] for one in probed.values())]))
-        curves = [dict(zip([*timed.common, *probed], row, strict=True)) for row in seconds]
-        with np.errstate(divide="ignore"):
-            logs[seed] = np.log([interpolate_seconds(curve, rates) for curve in curves])
-    return logs

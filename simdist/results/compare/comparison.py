@@ -1,4 +1,8 @@
-"""The methods, target loss and networks that a report compares."""
+"""The one value behind a report: its runs, target, timing assumptions and what is fastest at each bandwidth.
+
+The text, page, figures, tables, exports and Python results render a :class:`Comparison`. None of them chooses another
+target or other times.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,13 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
+from typing import NamedTuple
 
 import numpy as np
 
+from simdist.results.compare.assumptions import describe_differences, describe_unshown_retimings, select_retimings
 from simdist.results.compare.budgets import merge_budgets
+from simdist.results.compare.fastest_ranges import FastestRange, add_significance, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.loss_metrics import (
@@ -24,9 +31,15 @@ from simdist.results.compare.loss_metrics import (
     sent_per_worker,
     value_at_targets,
 )
-from simdist.results.compare.methods import Method, find_lower_target, group_methods
+from simdist.results.compare.methods import Method, find_lower_target, group_methods, share_target
 from simdist.results.compare.metric_targets import parse_target
-from simdist.results.compare.one_site import OneSiteReference, OneSiteTimes, explain_missing_reference, find_reference
+from simdist.results.compare.one_site import (
+    OneSiteReference,
+    OneSiteTimes,
+    explain_missing_reference,
+    find_reference,
+    measure_one_site,
+)
 from simdist.results.compare.ranking import Ranking, Verdict, rank_methods
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
@@ -35,6 +48,7 @@ from simdist.results.compare.timings import (
     log_seconds_to_targets,
     mean_step_seconds,
     merge_repeated_runs,
+    rank_on_grid,
 )
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
 from simdist.results.compare.warnings import describe_revisions, list_caveats, list_target_caveats, list_warnings
@@ -49,9 +63,25 @@ MAX_SHOWN_METHODS = 10
 OWN_NETWORK = "own network"
 #: cached properties that comparisons at different targets share
 _INDEPENDENT_OF_TARGET = (
-    "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks", "traffic",
-    "well_tuned",
+    "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks", "timing_differences",
+    "traffic", "well_tuned",
 )  # fmt: skip
+
+
+class Alternative(NamedTuple):
+    """The same methods and target under another timing assumption.
+
+    Attributes:
+        name: the assumption as part of a sentence, such as ``with overlap``.
+        changes: the overrides that give it; empty if they differ between runs.
+        comparison: the result; None if the runs cannot be timed under it.
+        obstacle: why they cannot.
+    """
+
+    name: str
+    changes: Mapping[str, object]
+    comparison: Comparison | None
+    obstacle: str = ""
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,6 +101,9 @@ class Comparison:
         notes: caveats from simulations that were made for the comparison.
         alone: the times on one site of the methods whose losses would be the same there.
         one_site_obstacles: why other methods could not be planned on one site; None if no such plan is needed.
+        baseline_target: the default target, if too few methods reach it and ``target`` is a loss that they share.
+        alignment: a sentence on the runs that were retimed to match the others; empty if none were.
+        alternatives: the other assumptions under which the conclusion was tested.
     """
 
     runs: Sequence[Run]
@@ -84,18 +117,25 @@ class Comparison:
     notes: Sequence[str] = ()
     alone: Mapping[str, OneSiteTimes] = field(default_factory=dict)
     one_site_obstacles: Mapping[str, str] | None = None
+    baseline_target: Target | None = None
+    alignment: str = ""
+    alternatives: Sequence[Alternative] = ()
 
     def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
         """Yield the comparison at each of ``losses``, which are values of the target's curve.
 
-        This equals replacing the target, but times and ranks the methods at all losses in one pass.
+        This equals replacing the target, but times and ranks the methods at all losses in one pass. Only the
+        comparison's own target has alternatives.
         """
         times = self._measure_log_times(losses)
         ranking = rank_methods(times, self.final_losses)
         shared = {name: getattr(self, name) for name in _INDEPENDENT_OF_TARGET}
         for row, loss in enumerate(losses):
-            rule = self.target.rule if loss == self.target.loss else USER_TARGET_RULE
-            other = replace(self, target=replace(self.target, loss=loss, rule=rule))
+            if loss == self.target.loss:
+                yield self
+                continue
+            target = replace(self.target, loss=loss, rule=USER_TARGET_RULE)
+            other = replace(self, target=target, baseline_target=None, alternatives=())
             vars(other).update(shared, network_log_times=_select(times, row), time_ranking=ranking.select_row(row))
             yield other
 
@@ -112,7 +152,7 @@ class Comparison:
     def cautions(self) -> list[str]:
         """Caveats on the differences between methods, such as too few seeds."""
         caveats = list_caveats(self.methods, self.shown, self.target, self.tunings)
-        return [*caveats, *self.notes, *self._list_one_site_caveats()]
+        return [*caveats, *self.notes, *describe_unshown_retimings(self.shown_runs), *self._list_one_site_caveats()]
 
     @cached_property
     def target_cautions(self) -> list[str]:
@@ -129,6 +169,41 @@ class Comparison:
     def mixes_revisions(self) -> bool:
         """Whether the runs come from simdist versions that compute different losses."""
         return bool(describe_revisions(self.runs))
+
+    @cached_property
+    def timing_differences(self) -> str:
+        """A sentence on the timing assumptions that differ between methods, other than those being compared."""
+        return describe_differences(self.first_runs)
+
+    @cached_property
+    def ranges(self) -> list[FastestRange]:
+        """What is fastest in each range of bandwidth; empty unless two choices reach the target at several."""
+        return self._find_ranges(self.one_site_curve)
+
+    @cached_property
+    def ranges_across_sites(self) -> list[FastestRange]:
+        """Like :attr:`ranges`, without one site alone."""
+        return self._find_ranges({}) if self.one_site else self.ranges
+
+    def _find_ranges(self, alone: Mapping[str, TimeCurve]) -> list[FastestRange]:
+        if len(self.timings.common) < 2 or not (self.target.exists and self.has_simulated_time):
+            return []
+        ranges = find_fastest_ranges(self.time_curves, alone)
+        if self.seeds < 2:
+            return ranges
+        return [add_significance(one, self.timings.common, self._rank_at, [*self.first_runs]) for one in ranges]
+
+    def _rank_at(self, rate: float) -> Verdict | None:
+        if rate in self.timings.common:
+            return self.time_ranking.at(self.timings.common.index(rate))
+        losses = np.array([self.target.loss])
+        return rank_on_grid(self.shown, self.timings, losses, np.array([rate]), self.target.curve).at(0, 0)
+
+    @property
+    def one_site_curve(self) -> dict[str, TimeCurve]:
+        """The label of :attr:`one_site` -> its time at each bandwidth; empty without one."""
+        alone = self.one_site
+        return {alone.label: dict.fromkeys(self.timings.common, alone.seconds)} if alone else {}
 
     @cached_property
     def one_site(self) -> OneSiteReference | None:
@@ -151,7 +226,7 @@ class Comparison:
         rates = self.timings.panel_bandwidths()
         if rates:
             return {rate_label(rate): self.timings.at_bandwidth(rate) for rate in rates}
-        return {OWN_NETWORK: {run: run.steps for method in self.shown for run in method.runs}}
+        return {OWN_NETWORK: self.timings.own}
 
     @cached_property
     def networks(self) -> Mapping[str, Mapping[Run, StepColumns]]:
@@ -294,15 +369,22 @@ class Comparison:
         tables = [steps for _, steps in self.timed_networks]
         return log_seconds_to_targets(self.shown, np.array(losses), tables, self.target.curve)
 
-    def log_times_to(self, target: Target) -> dict[str, dict[int, Column]]:
-        """Return method -> seed -> log simulated seconds to reach the loss ``target`` (infinity if never).
+    def rank_choices(self, target: Target) -> tuple[dict[str, dict[int, Column]], Ranking]:
+        """Rank one site alone, if it reaches ``target``, and the methods on each of :attr:`panel_networks`.
 
-        Each value is an array with one entry per network in :attr:`panel_networks`.
+        Returns:
+            Label -> seed -> log simulated seconds to the target on each network (infinity if never), and the ranking.
         """
-        times = log_seconds_to_targets(
-            self.shown, np.array([target.loss]), [*self.panel_networks.values()], target.curve
-        )
-        return _select(times, 0)
+        goal = np.array([target.loss])
+        networks = [*self.panel_networks.values()]
+        times = _select(log_seconds_to_targets(self.shown, goal, networks, target.curve), 0)
+        losses = dict(self.final_losses)
+        if alone := find_reference(self.shown, self.alone, target, {}):
+            [method] = [one for one in self.shown if one.label == alone.method]
+            by_seed = measure_one_site(method, self.alone[alone.method], goal, target.curve)
+            times = {alone.label: {seed: np.repeat(log, len(networks)) for seed, log in by_seed.items()}, **times}
+            losses[alone.label] = losses.get(alone.method, {})
+        return times, rank_methods(times, losses)
 
     @cached_property
     def log_bytes(self) -> dict[str, dict[int, float]]:
@@ -315,7 +397,7 @@ class Comparison:
 
         Slow links are those whose rate is ``network.bandwidth``. Valid only if :attr:`uses_slow_links` is true.
         """
-        return self._log_at_target(lambda run: accumulate_slow_link_bytes(run, self.timings.conditions))
+        return self._log_at_target(accumulate_slow_link_bytes)
 
     @cached_property
     def traffic(self) -> dict[str, dict[str, float]]:
@@ -323,7 +405,7 @@ class Comparison:
 
         The kinds are ``slow-link`` (links whose rate is ``network.bandwidth``; only if known) and ``total``.
         """
-        return measure_traffic(self.shown, self.timings.conditions)
+        return measure_traffic(self.shown)
 
     @property
     def uses_slow_links(self) -> bool:
@@ -350,28 +432,30 @@ def compare(
     paths: Sequence[Path],
     target: float | str | None = None,
     by: Sequence[str] | None = None,
-    prepare: Callable[[Sequence[Run]], Sequence[Run]] = list,
 ) -> Comparison:
     """Read the runs at or below ``paths``, group them into methods and choose the target loss.
+
+    Only stored times are used. :func:`simdist.runs.retime.comparison.build_comparison` simulates the missing ones, and
+    adds one site alone.
 
     Args:
         target: overrides the automatically chosen target loss, with a loss or a metric such as ``accuracy=0.9``.
         by: dotted scenario keys on which runs must agree to count as one method; by default all except the seed, tuned
             hyperparameters and execution settings such as the engine.
-        prepare: adds to the runs before they are compared.
 
     Raises:
         InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.
     """
-    return replace(
-        compare_runs(prepare(find_runs(paths)), target, by),
-        unfinished=find_unfinished(paths),
-        tunings=read_tunings(paths),
-    )
+    return add_folder_context(compare_runs(select_retimings(find_runs(paths)), target, by), paths)
+
+
+def add_folder_context(comparison: Comparison, paths: Sequence[Path]) -> Comparison:
+    """Add the unfinished runs and the tuning results below ``paths``."""
+    return replace(comparison, unfinished=find_unfinished(paths), tunings=read_tunings(paths))
 
 
 def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Sequence[str] | None = None) -> Comparison:
-    """Build a comparison from runs that are already read and labeled; see :func:`compare`."""
+    """Build a comparison from runs that are already read, labeled and retimed; see :func:`compare`."""
     runs = [replace(run, label=modernize_label(run.label)) for run in runs]
     all_methods = group_methods(merge_repeated_runs(runs if "steps" in (by or ()) else merge_budgets(runs)), by)
     baseline: Method | None = all_methods[0]
@@ -386,11 +470,13 @@ def compare_runs(runs: Sequence[Run], target: float | str | None = None, by: Seq
         chosen_target = parse_target(target, drawn)
     else:
         chosen_target = choose_target(drawn, target, baseline.runs if baseline in shown and len(shown) > 1 else ())
+    shared = share_target(shown, chosen_target)
     return Comparison(
         runs,
         all_methods,
         shown,
         collect_timings(drawn),
-        chosen_target,
+        shared,
         baseline=baseline if baseline in shown else None,
+        baseline_target=None if shared is chosen_target else chosen_target,
     )

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
 
-from simdist.results.compare.best_method import rank_on_grid
-from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.interpolation import TimeCurve, bound_seconds_below, interpolate_seconds
 from simdist.results.compare.labels import join_labels, rate_label
-from simdist.results.compare.ranking import find_fastest_regions
+from simdist.results.compare.ranking import Verdict, find_fastest_regions
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 
 #: A crossover is printed with two digits if its bounds are within this factor of each other.
@@ -75,18 +73,14 @@ class FastestRange:
         return [join_labels([*self.labels, *self.rivals], "or", 3)]
 
 
-def collect_time_curves(comparison: Comparison) -> dict[str, TimeCurve]:
-    """Return the time to the target of every choice: one site first, so that it wins a tie, and then the methods."""
-    alone = comparison.one_site
-    reference = {alone.label: dict.fromkeys(comparison.timings.common, alone.seconds)} if alone else {}
-    return {**reference, **comparison.time_curves}
+def find_fastest_ranges(methods: Mapping[str, TimeCurve], alone: Mapping[str, TimeCurve]) -> list[FastestRange]:
+    """Return the ranges in ascending order, or none for fewer than two choices.
 
-
-def find_fastest_ranges(comparison: Comparison, *, with_one_site: bool = True) -> list[FastestRange]:
-    """Return the ranges in ascending order; none unless two choices reach the target at several bandwidths."""
-    if len(comparison.timings.common) < 2 or not (comparison.target.exists and comparison.has_simulated_time):
-        return []
-    curves = collect_time_curves(comparison) if with_one_site else comparison.time_curves
+    Args:
+        methods: the times to the target of the methods that reach it, at several bandwidths.
+        alone: the same for the one-site reference, if there is one. It wins a tie.
+    """
+    curves = {**alone, **methods}
     if len(curves) < 2:
         return []
     rates = sorted({rate for curve in curves.values() for rate in curve})
@@ -96,9 +90,9 @@ def find_fastest_ranges(comparison: Comparison, *, with_one_site: bool = True) -
     edges = [rates[0], *(one.low for one in wide[1:]), rates[-1]]
     ranges: list[FastestRange] = []
     for region, (low, high) in zip(wide, pairwise(edges), strict=True):
-        is_one_site = region.label not in comparison.time_curves
+        is_one_site = region.label not in methods
         inside = [low, high, *(rate for rate in rates if low < rate < high)]
-        ties = [] if is_one_site else _list_ties(comparison.time_curves, region.label, inside)
+        ties = [] if is_one_site else _list_ties(methods, region.label, inside)
         current = FastestRange(low, high, (region.label, *ties), is_one_site)
         if not ranges:
             ranges.append(current)
@@ -108,7 +102,7 @@ def find_fastest_ranges(comparison: Comparison, *, with_one_site: bool = True) -
             crossover = _bound_crossover(curves[ranges[-1].labels[0]], curves[region.label], low)
             ranges[-1] = replace(ranges[-1], end=crossover)
             ranges.append(replace(current, start=crossover))
-    return [_add_significance(comparison, one) for one in ranges]
+    return ranges
 
 
 def describe_imprecision(ranges: Sequence[FastestRange]) -> list[str]:
@@ -140,19 +134,18 @@ def _bound_crossover(below: TimeCurve, above: TimeCurve, rate: float) -> Crossov
     return Crossover(rate, *bounds)
 
 
-def _add_significance(comparison: Comparison, fastest: FastestRange) -> FastestRange:
-    if comparison.seeds < 2 or fastest.is_one_site:
+def add_significance(
+    fastest: FastestRange, rates: Sequence[float], rank: Callable[[float], Verdict | None], labels: Sequence[str]
+) -> FastestRange:
+    """Return a range with its rivals.
+
+    Args:
+        rates: the simulated bandwidths. A range without any is tested in its middle.
+        rank: returns the ranking of the methods ``labels`` at a bandwidth.
+    """
+    if fastest.is_one_site:
         return fastest
-    rates = comparison.timings.common
-    inside = [at for at, rate in enumerate(rates) if fastest.low <= rate <= fastest.high]
-    verdicts = {rates[at]: comparison.time_ranking.at(at) for at in inside}
-    if not verdicts:
-        middle = (fastest.low * fastest.high) ** 0.5
-        losses = np.array([comparison.target.loss])
-        ranking = rank_on_grid(
-            comparison.shown, comparison.timings, losses, np.array([middle]), comparison.target.curve
-        )
-        verdicts = {middle: ranking.at(0, 0)}
-    tied = {rate: {one.leader, *one.tied} - {*fastest.labels} for rate, one in verdicts.items() if one}
-    rivals = [one.label for one in comparison.shown if all(one.label in labels for labels in tied.values())]
-    return replace(fastest, rivals=tuple(rivals), undecided=tuple(rate for rate, labels in tied.items() if labels))
+    inside = [rate for rate in rates if fastest.low <= rate <= fastest.high] or [(fastest.low * fastest.high) ** 0.5]
+    tied = {rate: {one.leader, *one.tied} - {*fastest.labels} for rate in inside if (one := rank(rate))}
+    rivals = [label for label in labels if all(label in others for others in tied.values())]
+    return replace(fastest, rivals=tuple(rivals), undecided=tuple(rate for rate, others in tied.items() if others))

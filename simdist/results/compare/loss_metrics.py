@@ -6,6 +6,7 @@ import math
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
+from decimal import ROUND_CEILING, Context
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
@@ -19,6 +20,8 @@ LossKind: TypeAlias = 'Literal["validation", "training"]'
 USER_TARGET_RULE = "set by the user"
 #: column of a run merged from token budgets: the smoothed training loss with which each budget ends
 FINAL_TRAIN_LOSS = "budget_final_train_loss"
+#: Targets are shown with four digits. With no more than those, ``--target`` reproduces what the page shows.
+_ROUND_UP = Context(prec=4, rounding=ROUND_CEILING)
 
 
 class Metric(NamedTuple):
@@ -265,6 +268,11 @@ class Target:
     def text(self) -> str:
         """The value formatted to four significant digits."""
         return f"{self.value:.4g}"
+
+
+def round_target_up(loss: float) -> float:
+    """Return the nearest target that has four digits and is no harder than ``loss``."""
+    return float(_ROUND_UP.create_decimal(repr(loss)))
 
 
 def choose_target(runs: Sequence[Run], loss: float | None = None, baseline: Sequence[Run] = ()) -> Target:

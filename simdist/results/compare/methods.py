@@ -12,11 +12,23 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
+import numpy as np
+
 from simdist.errors import InputError
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, mean_over_seeds
 from simdist.results.compare.grouping import RunIdentity, format_hyperparameters, identify_runs
 from simdist.results.compare.labels import format_setting
-from simdist.results.compare.loss_metrics import LossKind, Target, choose_loss_kind, final_loss, lacks_loss
+from simdist.results.compare.loss_metrics import (
+    CurveKind,
+    LossKind,
+    Target,
+    choose_loss_kind,
+    final_loss,
+    lacks_loss,
+    loss_curve,
+    round_target_up,
+    time_to_loss,
+)
 from simdist.results.compare.stored_labels import modernize_scenario
 from simdist.results.config_diff import canonical_json
 from simdist.results.io.run_reader import Run
@@ -165,6 +177,44 @@ def find_lower_target(methods: Sequence[Method], target: Target) -> Target | Non
         return None
     rule = f"the lowest that two methods reach with every seed: {first} and {others[0]}"
     return Target(ends[others[0]], target.kind, rule)
+
+
+def find_lowest_losses(methods: Sequence[Method], kind: CurveKind) -> dict[str, float]:
+    """Return the lowest loss that each method reaches with every seed, if all its seeds finished and improved."""
+    best = {}
+    for method in methods:
+        curves = [loss_curve(run.steps, kind)[1] for run in method.runs]
+        finished = all(run.finished and not run.diverged for run in method.runs)
+        if finished and all(len(one) == 1 or (len(one) and one[-1] < one[0]) for one in curves):
+            best[method.label] = max(float(np.nanmin(one)) for one in curves)
+    return best
+
+
+def find_shared_loss(methods: Sequence[Method], target: Target) -> float | None:
+    """Return the lowest loss of all methods that finished and improved, if one of them misses a default target."""
+    if target.by_hand or not target.exists:
+        return None
+    highest = max(find_lowest_losses(methods, target.curve).values(), default=-math.inf)
+    return round_target_up(highest) if highest > target.loss else None
+
+
+def list_reaching(methods: Sequence[Method], target: Target) -> list[str]:
+    """Return the labels of the methods that reach a target with every seed."""
+    return [
+        method.label
+        for method in methods
+        if all(time_to_loss(run.steps, target.loss, target.curve) is not None for run in method.runs)
+    ]
+
+
+def share_target(methods: Sequence[Method], target: Target) -> Target:
+    """Return the lowest shared loss if only one method or a minority reaches ``target``, and otherwise ``target``."""
+    loss = find_shared_loss(methods, target)
+    if loss is None or len(list_reaching(methods, target)) >= max(
+        2, len(find_lowest_losses(methods, target.curve)) / 2
+    ):
+        return target
+    return replace(target, loss=loss, rule="the lowest that the methods share")
 
 
 def _build_setting(members: Sequence[tuple[RunIdentity, Run]], kind: LossKind) -> HyperparameterSetting:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,10 +16,17 @@ from simdist.results.io.schemas import Column
 
 
 class OneSiteTimes(NamedTuple):
-    """The workers of one site, and their cumulative seconds for a method's steps at the same global batch: [steps]."""
+    """The workers of one site, and their cumulative seconds for a method's steps at the same global batch: [steps].
+
+    Attributes:
+        settings: the timing settings on that site.
+        simulate: returns the seconds under a modified copy of ``settings``.
+    """
 
     workers: int
     seconds: Column
+    settings: Any = None
+    simulate: Callable[[Any], Column] | None = None
 
 
 class OneSiteReference(NamedTuple):
@@ -61,7 +68,7 @@ def find_reference(
     Args:
         curves: the times across sites of the methods that reach the target.
     """
-    times = measure_one_site(methods, alone, np.array([target.loss]), target.curve)
+    times = average_one_site(methods, alone, np.array([target.loss]), target.curve)
     seconds = {label: float(one[0]) for label, one in times.items() if np.isfinite(one[0])}
     if not seconds:
         return None
@@ -75,14 +82,19 @@ def find_reference(
     return OneSiteReference(best, alone[best].workers, seconds[best], rate if math.isfinite(rate) else None)
 
 
-def measure_one_site(
+def measure_one_site(method: Method, alone: OneSiteTimes, targets: Column, kind: CurveKind) -> dict[int, Column]:
+    """Return seed -> log seconds on one site to each target, infinite where it is missed: [targets]."""
+    return {run.seed: np.log(value_at_targets(run.steps, alone.seconds, targets, kind)) for run in method.runs}
+
+
+def average_one_site(
     methods: Sequence[Method], alone: Mapping[str, OneSiteTimes], targets: Column, kind: CurveKind
 ) -> dict[str, Column]:
     """Return method -> geometric mean seconds on one site to each target, infinite if a seed misses it: [targets]."""
     seconds = {}
     for method in (method for method in methods if method.label in alone):
-        by_seed = [value_at_targets(run.steps, alone[method.label].seconds, targets, kind) for run in method.runs]
-        seconds[method.label] = np.exp(np.log(by_seed).mean(axis=0))
+        logs = measure_one_site(method, alone[method.label], targets, kind)
+        seconds[method.label] = np.exp(np.mean([*logs.values()], axis=0))
     return seconds
 
 

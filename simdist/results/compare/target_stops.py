@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import math
-from decimal import ROUND_CEILING, Context
 
 import numpy as np
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.loss_metrics import loss_curve
+from simdist.results.compare.loss_metrics import loss_curve, round_target_up
 
 #: the most evenly spaced targets
 MAX_GRID_STOPS = 50
 #: the grid ends at the best loss after this fraction of training, unless the report's target is easier
 _EARLY_FRACTION = 0.1
-#: Targets are shown with four digits. With no more than those, ``--target`` reproduces what the page shows.
-_ROUND_UP = Context(prec=4, rounding=ROUND_CEILING)
 
 
 def choose_target_stops(comparison: Comparison) -> list[float]:
@@ -40,11 +37,6 @@ def choose_target_stops(comparison: Comparison) -> list[float]:
         stops |= _space_evenly(min(stops), max(min(early), target.loss))
     others = [stop for stop in stops if stop != float(f"{target.loss:.4g}")]
     return sorted([target.loss, *others], reverse=bool(target.metric and target.metric.sign < 0))
-
-
-def round_target_up(loss: float) -> float:
-    """Return the nearest target that has four digits and is no harder than ``loss``."""
-    return float(_ROUND_UP.create_decimal(repr(loss)))
 
 
 def _space_evenly(low: float, high: float) -> set[float]:

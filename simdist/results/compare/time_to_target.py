@@ -10,7 +10,6 @@ from typing import Any
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, time_to_loss
-from simdist.results.compare.ranking import find_fastest_regions
 from simdist.results.formats.csv_writer import write_csv
 
 
@@ -36,9 +35,7 @@ def measure_time_to_target(comparison: Comparison) -> dict[str, Any]:
             method.label: _average([bytes_to_loss(run.steps, target.loss, target.curve) for run in method.runs])
             for method in comparison.shown
         },
-        "fastest": [
-            {"from": region.low, "to": region.high, "run": region.label} for region in find_fastest_regions(seconds)
-        ],
+        "fastest": [{"from": one.low, "to": one.high, "run": one.labels[0]} for one in comparison.ranges],
     }
 
 

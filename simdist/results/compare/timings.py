@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from simdist.results.compare.interpolation import TimeCurve
+from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.loss_metrics import CurveKind, Target, value_at_targets
 from simdist.results.compare.methods import Method
+from simdist.results.compare.ranking import Ranking, rank_methods
 from simdist.results.config_diff import canonical_json
-from simdist.results.io.run_reader import Retiming, Run, StepColumns, get_bandwidth
+from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
 
 #: execution settings, which do not affect training results
@@ -28,13 +29,13 @@ class Timings:
         steps: run -> bandwidth in bit/s -> ``steps.parquet`` columns. Runs whose links have individual rates are
             omitted.
         common: the bandwidths available for every run, ascending.
-        conditions: the network, compute and overlap settings shared by all runs, or None if they differ.
         probes: like ``steps``, for bandwidths that were simulated only to locate a crossover. Tables omit them.
+        own: run -> columns at its own bandwidth or link rates, which are compared if no bandwidth is common.
     """
 
     steps: Mapping[Run, Mapping[float, StepColumns]]
     common: tuple[float, ...]
-    conditions: Mapping[str, Any] | None
+    own: Mapping[Run, StepColumns]
     probes: Mapping[Run, Mapping[float, StepColumns]] = field(default_factory=dict)
 
     def panel_bandwidths(self) -> tuple[float, ...]:
@@ -81,6 +82,27 @@ def log_seconds_to_targets(
     return times
 
 
+def interpolate_log_times(
+    method: Method, timed: Timings, targets: Column, rates: Column, kind: CurveKind
+) -> dict[int, Column]:
+    """Return seed -> log seconds to each target at any bandwidths, infinite where it is missed: [targets, rates]."""
+    [known] = log_seconds_to_targets([method], targets, [*map(timed.at_bandwidth, timed.common)], kind).values()
+    probed = timed.probe_log_seconds(method, targets, kind)
+    logs = {}
+    for index, (seed, own) in enumerate(known.items()):
+        seconds = np.exp(np.column_stack([own, *(one[index] for one in probed.values())]))
+        curves = [dict(zip([*timed.common, *probed], row, strict=True)) for row in seconds]
+        with np.errstate(divide="ignore"):
+            logs[seed] = np.log([interpolate_seconds(curve, rates) for curve in curves])
+    return logs
+
+
+def rank_on_grid(methods: Sequence[Method], timed: Timings, targets: Column, rates: Column, kind: CurveKind) -> Ranking:
+    """Rank methods by their interpolated times: [targets, rates]."""
+    logs = {method.label: interpolate_log_times(method, timed, targets, rates, kind) for method in methods}
+    return rank_methods(logs, {method.label: method.settings[0].losses for method in methods})
+
+
 def mean_step_seconds(run: Run, steps: StepColumns) -> float:
     """Return the mean simulated seconds per step, given the run's columns on some network.
 
@@ -100,6 +122,12 @@ def hash_results(run: Run) -> str | None:
     return hashlib.sha256(str(run.summary.get("ledger_sha256")).encode() + losses).hexdigest()
 
 
+def describe_training(run: Run) -> dict[str, Any]:
+    """Return the sections of a run's scenario other than its timing and execution settings."""
+    ignored = (*_EXECUTION_KEYS, *run.conditions)
+    return {key: value for key, value in run.scenario.items() if key not in ignored}
+
+
 def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     """Merge runs that repeat the same training at different bandwidths into one run that has times for each.
 
@@ -108,15 +136,10 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     """
     merged: dict[str, Run] = {}
     for run in runs:
-        training = {
-            key: value
-            for key, value in run.scenario.items()
-            if key not in (*_EXECUTION_KEYS, "network", "compute", "overlap")
-        }
         params_hash = hash_results(run) if run.finished else None
-        rate = get_bandwidth(run.conditions)
+        rate = run.bandwidth
         key = (
-            canonical_json([training, key_without_bandwidth(run.conditions), params_hash])
+            canonical_json([describe_training(run), key_without_bandwidth(run.conditions), params_hash])
             if params_hash and rate
             else str(run.path)
         )
@@ -129,32 +152,21 @@ def merge_repeated_runs(runs: Sequence[Run]) -> list[Run]:
     return [*merged.values()]
 
 
-def collect_timings(runs: Sequence[Run]) -> Timings:
-    """Collect the runs' simulated times at every available bandwidth, with all other timing settings held equal.
+def list_bandwidths(run: Run) -> dict[float, StepColumns]:
+    """Return a run's columns at its own bandwidth and at those of the retimings that change nothing else, ascending."""
+    if run.bandwidth is None:
+        return {}
+    key = key_without_bandwidth(run.conditions)
+    retimed = {one.bandwidth: one.steps for one in run.retimed[::-1] if key_without_bandwidth(one.conditions) == key}
+    return dict(sorted({**retimed, run.bandwidth: run.steps}.items()))
 
-    Times come from training and from ``simdist retime``. If they span several combinations of the other network,
-    compute and overlap settings, the one that covers the most runs, then the most bandwidths, is used; ties go to the
-    first run's own. A run without times under that combination keeps its own network.
-    """
-    tables: dict[str, dict[Run, dict[float, StepColumns]]] = {}
-    conditions_by_key: dict[str, Mapping[str, Any]] = {}
-    for run in runs:
-        own = get_bandwidth(run.conditions)
-        timed = [] if own is None else [(own, run.conditions, run.steps)]
-        timed += [(retiming.bandwidth, retiming.conditions, retiming.steps) for retiming in run.retimed]
-        for rate, conditions, steps in timed:
-            key = key_without_bandwidth(conditions)
-            conditions_by_key.setdefault(key, conditions)
-            tables.setdefault(key, {}).setdefault(run, {}).setdefault(rate, steps)
-    chosen = max(tables, key=lambda key: (len(tables[key]), sum(map(len, tables[key].values()))), default="")
-    result = {}
-    for run in runs:
-        own_times = tables.get(key_without_bandwidth(run.conditions), {})
-        if times := tables.get(chosen, {}).get(run) or own_times.get(run, {}):
-            result[run] = dict(sorted(times.items()))
-    shared = set.intersection(*(set(times) for times in result.values())) if len(result) == len(runs) else set()
-    covers_all = len(tables.get(chosen, {})) == len(runs)
-    return Timings(result, tuple(sorted(shared)), conditions_by_key[chosen] if covers_all and chosen else None)
+
+def collect_timings(runs: Sequence[Run]) -> Timings:
+    """Collect each run's simulated times at every bandwidth at which it has them under its timing settings."""
+    tables = {run: list_bandwidths(run) for run in runs}
+    common = set.intersection(*map(set, tables.values())) if runs else set()
+    steps = {run: by_rate for run, by_rate in tables.items() if by_rate}
+    return Timings(steps, tuple(sorted(common)), {run: run.steps for run in runs})
 
 
 def key_without_bandwidth(conditions: Mapping[str, Any]) -> str:

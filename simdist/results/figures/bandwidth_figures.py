@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from simdist.results.compare.best_method import build_target_map, build_worker_map
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.fastest_ranges import (
-    find_fastest_ranges,
-)
 from simdist.results.compare.labels import list_labels, rate_label
-from simdist.results.compare.missed_targets import compare_at_shared_loss, find_near_misses
+from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.figures.best_method import (
     UNTESTED_NOTE,
     describe_shades,
@@ -53,21 +48,12 @@ def draw_time_vs_bandwidth(comparison: Comparison) -> ReportFigure:
     missed = [one.label for one in comparison.shown if one.label not in reached and not one.lacks_loss(target.kind)]
     if missed:
         caption += f" Not reached by every seed of: {list_labels(missed)}."
-    return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison))
-
-
-def draw_shared_time(comparison: Comparison) -> ReportFigure:
-    """Return the figure of the time to the loss that the methods share, if too few reach the default target."""
-    name = "shared_time_vs_bandwidth"
-    if (shared := compare_at_shared_loss(comparison)) is None:
-        return ReportFigure(name, "Time to a shared loss", "", None, "there is no second target", applicable=False)
-    return replace(draw_time_vs_bandwidth(shared), name=name)
+    return ReportFigure("time_vs_bandwidth", title, caption, plot_time_vs_bandwidth(comparison), names_winner=True)
 
 
 def draw_speedup(comparison: Comparison) -> ReportFigure:
-    """Return the figure of the speedup over the baseline, at the shared loss if too few reach the default target."""
+    """Return the figure of the speedup over the baseline, or why there is none."""
     name = "speedup_vs_bandwidth"
-    comparison = compare_at_shared_loss(comparison) or comparison
     baseline = (comparison.baseline or comparison.shown[0]).label
     title = f"Speedup over {baseline} by bandwidth"
     if len(comparison.shown) < 2:
@@ -75,14 +61,14 @@ def draw_speedup(comparison: Comparison) -> ReportFigure:
     if len(comparison.timings.common) < 2:
         reason = _no_bandwidths_reason(comparison) or f"the runs share at most one bandwidth; {RETIME_HINT}"
         return ReportFigure(name, title, "", None, reason)
-    if not find_fastest_ranges(comparison, with_one_site=False) or baseline not in comparison.reaching:
+    if not comparison.ranges_across_sites or baseline not in comparison.reaching:
         return ReportFigure(name, title, "", None, f"{baseline} and another method must reach the target")
     caption = f"Higher is faster.{_describe_marks(comparison)}"
-    return ReportFigure(name, title, caption, plot_speedup_vs_bandwidth(comparison, baseline))
+    return ReportFigure(name, title, caption, plot_speedup_vs_bandwidth(comparison, baseline), names_winner=True)
 
 
 def _describe_marks(comparison: Comparison) -> str:
-    text = " Shading shows what is fastest." if find_fastest_ranges(comparison) else ""
+    text = " Shading shows what is fastest." if comparison.ranges else ""
     if comparison.seeds > 1:
         text += " Lines are geometric means over seeds, with 95% confidence intervals."
     if comparison.one_site:
@@ -106,7 +92,7 @@ def draw_best_by_target(comparison: Comparison) -> ReportFigure:
     caption = f"The crossover bandwidth depends on the target loss. {describe_shades(found.ranking)}"
     if comparison.one_site:
         caption += " In the gray area, if any, one site alone beats every method."
-    return ReportFigure("best_method", title, caption, plot_best_by_target(comparison, found))
+    return ReportFigure("best_method", title, caption, plot_best_by_target(comparison, found), names_winner=True)
 
 
 def draw_best_by_workers(comparison: Comparison) -> ReportFigure:

@@ -9,7 +9,6 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.figures.style import draw_stacked_bars, label_bars, new_figure, size_label, size_scale, with_style
 from simdist.results.io.run_reader import Run
 
@@ -43,13 +42,13 @@ def traffic_name(purpose: str, axis: str) -> str:
     return f"{words} ({axis.replace('stage_workers', 'workers of a stage')})" if axis else words
 
 
-def slow_link_shares(comparison: Comparison, runs: Sequence[Run]) -> dict[Run, float]:
+def slow_link_shares(runs: Sequence[Run]) -> dict[Run, float]:
     """Return the fraction of each run's bytes that crosses the links whose rate is ``network.bandwidth``.
 
     The result is empty if any fraction is unknown or zero, so that plots with a logarithmic byte axis can fall back to
     total bytes.
     """
-    sizes = {run: get_slow_link_bytes(run, comparison.timings.conditions) for run in runs}
+    sizes = {run: run.bottleneck_bytes_per_step for run in runs}
     shares = {run: size / run.total_bytes_per_step for run, size in sizes.items() if size}
     return shares if len(shares) == len(runs) else {}
 

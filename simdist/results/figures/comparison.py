@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 
 from simdist.errors import InputError, suggest
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
@@ -16,7 +17,6 @@ from simdist.results.figures.bandwidth_figures import (
     RETIME_HINT,
     draw_best_by_target,
     draw_best_by_workers,
-    draw_shared_time,
     draw_speedup,
     draw_time_vs_bandwidth,
 )
@@ -53,11 +53,14 @@ from simdist.results.figures.time_vs_bandwidth import (
     plot_utilization_vs_bandwidth,
 )
 from simdist.results.io.stored_mesh import has_pipeline
+from simdist.results.reporting.experiment_summary import summarize_assumptions
 from simdist.results.summary_tables.partition import collect_partitions
 from simdist.results.summary_tables.utilization import UtilizationTable
 
 __all__ = ["FIGURE_BUILDERS", "ReportFigure", "draw_all", "draw_selected", "save_figure"]
 
+#: A released second name of ``time_vs_bandwidth``, for a target that the methods share.
+SHARED_FIGURE = "shared_time_vs_bandwidth"
 _NO_LOSS = "no loss was recorded (a plan needs --losses; a script needs simdist.log or --loss-pattern)"
 _NO_NU = "no run logged ν (set diagnostics.every with Dion or Orth-Dion)"
 _NO_RANKS = "no method was run at several ranks (sweep optimizer.rank or optimizer.rank_fraction)"
@@ -90,6 +93,8 @@ def draw_selected(
     """
     with drawing_for_width(width):
         found = {name: FIGURE_BUILDERS[name](comparison) for name in names if name in FIGURE_BUILDERS}
+        if SHARED_FIGURE in names:
+            found[SHARED_FIGURE] = replace(draw_time_vs_bandwidth(comparison), name=SHARED_FIGURE)
         if "computing_vs_bandwidth" in names:
             found["computing_vs_bandwidth"] = _utilization(comparison, tabulate())
         # The names of these depend on the runs.
@@ -105,10 +110,16 @@ def draw_selected(
     return _finish([found[name] for name in dict.fromkeys(names)], comparison, width)
 
 
+def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
+    """Return where a figure's data come from and, if it shows what is fastest, what its times assume."""
+    assumptions = summarize_assumptions(comparison) if drawn.names_winner else ""
+    return "; ".join(filter(None, [comparison.origin, assumptions]))
+
+
 def _finish(figures: list[ReportFigure], comparison: Comparison, width: float | None) -> list[ReportFigure]:
     for drawn in figures:
         if drawn.figure is not None:
-            add_footnote(drawn.figure.axes[0], comparison.origin)
+            add_footnote(drawn.figure.axes[0], write_footnote(drawn, comparison))
             if width is not None:
                 fit_to_width(drawn.figure, width)
     return figures
@@ -207,7 +218,7 @@ def _pareto(comparison: Comparison) -> ReportFigure:
 def _bytes(comparison: Comparison) -> ReportFigure:
     title = "Bytes per step by purpose"
     runs = [*comparison.first_runs.values()]
-    if not all((run.path / "ledger.parquet").exists() for run in runs):
+    if not all((run.timed_path / "ledger.parquet").exists() for run in runs):
         return ReportFigure("bytes_by_purpose", title, "", None, "a run has no ledger.parquet")
     if not any(sum(run.bytes_by_purpose.values()) > 0 for run in runs):
         return ReportFigure("bytes_by_purpose", title, "", None, "no run sent any bytes (one worker?)")
@@ -328,7 +339,6 @@ def _loss_by_rank(comparison: Comparison) -> ReportFigure:
 #: the figures that need only the runs, in report order
 FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
     "time_vs_bandwidth": draw_time_vs_bandwidth,
-    "shared_time_vs_bandwidth": draw_shared_time,
     "speedup_vs_bandwidth": draw_speedup,
     "nu_vs_rank": _nu_vs_rank,
     "loss_by_rank": _loss_by_rank,

@@ -96,8 +96,8 @@ def _sample_points(count: int) -> Any:
 def plot_loss_vs_bytes(comparison: Comparison) -> Figure:
     """Draw loss against cumulative bytes on the links limited by ``network.bandwidth``, or total bytes if unknown."""
     kind = comparison.target.kind
-    shares = slow_link_shares(comparison, comparison.shown_runs)
-    slow = {run: accumulate_slow_link_bytes(run, comparison.timings.conditions) for run in shares}
+    shares = slow_link_shares(comparison.shown_runs)
+    slow = {run: accumulate_slow_link_bytes(run) for run in shares}
     own = {run: {**run.steps, "sent": slow.get(run, run.steps["sent_bytes_total"])} for run in comparison.shown_runs}
     figure, [axes] = new_figure(3.9)
     _draw_curves(axes, comparison, own, itemgetter("sent"))

@@ -34,7 +34,7 @@ def plot_pareto(comparison: Comparison) -> Figure:
     places = comparison.panel_networks
     ends = {title: places[title] for title in dict.fromkeys((next(iter(places)), list(places)[-1]))}
     totals = {run: float(run.steps["sent_bytes_total"][-1]) for run in comparison.shown_runs}
-    shares = slow_link_shares(comparison, comparison.shown_runs)
+    shares = slow_link_shares(comparison.shown_runs)
     costs = {"Slow-link bytes, all workers": {run: totals[run] * shares[run] for run in shares}} if shares else {}
     if not (shares and np.allclose([*shares.values()], 1)):
         costs["Total bytes, all workers"] = totals

@@ -14,7 +14,7 @@ from simdist.results.figures.pipeline import format_share, plot_pipeline_timelin
 from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.style import wrap_label
 from simdist.results.io.pipeline_timeline import PipelineTimeline, read_pipeline_timeline
-from simdist.results.io.run_reader import Run, get_bandwidth
+from simdist.results.io.run_reader import Run
 from simdist.results.io.stored_mesh import get_mesh_shape, has_pipeline
 
 #: Maximum number of timelines in a report.
@@ -52,7 +52,7 @@ def draw_pipeline_timelines(comparison: Comparison) -> Iterator[ReportFigure]:
 
 
 def _list_sources(label: str, run: Run) -> list[_Source]:
-    own = _Source(label, run, run.path, get_bandwidth(run.conditions))
+    own = _Source(label, run, run.timed_path, run.bandwidth)
     # Prefer retimings that change nothing but the bandwidth.
     traced = [one for one in run.retimed if (one.path / "trace.json").exists()]
     alike = [one for one in traced if key_without_bandwidth(one.conditions) == key_without_bandwidth(run.conditions)]

@@ -116,7 +116,7 @@ def plot_loss_by_rank(comparison: Comparison, sweep: OrderedSweep) -> Figure:
     }
     lines = {name: line for name, line in lines.items() if line}
     shares = slow_link_shares(
-        comparison, [run for line in lines.values() for method in line.values() for run in method.averaged_runs]
+        [run for line in lines.values() for method in line.values() for run in method.averaged_runs]
     )
     heights: dict[tuple[str, float], float] = {}
     for name, line in lines.items():

@@ -18,6 +18,7 @@ class ReportFigure:
         figure: None if omitted.
         reason: why it was omitted; empty if drawn.
         applicable: False if the figure does not apply to this experiment, so its absence needs no notice.
+        names_winner: whether the figure shows what is fastest, and must therefore state its timing assumptions.
     """
 
     name: str
@@ -26,3 +27,4 @@ class ReportFigure:
     figure: Figure | None
     reason: str = ""
     applicable: bool = True
+    names_winner: bool = False

@@ -15,9 +15,6 @@ from matplotlib.ticker import FuncFormatter
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_over_seeds
-from simdist.results.compare.fastest_ranges import (
-    find_fastest_ranges,
-)
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.missed_targets import find_near_misses
@@ -39,7 +36,7 @@ from simdist.results.figures.style import (
     with_style,
     wrap_label,
 )
-from simdist.results.io.run_reader import Run, get_bandwidth
+from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Column
 from simdist.results.io.stored_mesh import has_pipeline
 
@@ -64,7 +61,7 @@ def plot_time_vs_bandwidth(comparison: Comparison) -> Figure:
     set_log_ticks(axes.yaxis, low, high, plain_number)
     axes.set_ylabel(f"Simulated {unit} to {comparison.target.goal}\n(log scale)")
     styles = assign_styles(comparison)
-    shade_ranges(axes, find_fastest_ranges(comparison), styles)
+    shade_ranges(axes, comparison.ranges, styles)
     add_line_legend(figure, {label: styles[label] for label in times}, references)
     return figure
 
@@ -99,7 +96,7 @@ def plot_speedup_vs_bandwidth(comparison: Comparison, baseline: str) -> Figure:
     title = wrap_label(f"Speedup over {baseline}", 40)
     axes.set_ylabel(f"{title}\nto {comparison.target.goal}{' (log scale)' if is_wide else ''}")
     styles = assign_styles(comparison)
-    shade_ranges(axes, find_fastest_ranges(comparison), styles)
+    shade_ranges(axes, comparison.ranges, styles)
     add_line_legend(figure, {label: styles[label] for label in gains}, references)
     return figure
 
@@ -212,7 +209,7 @@ def _trim_flat_ends(curve: Mapping[float, float]) -> dict[float, float]:
 def plot_time_split(comparison: Comparison) -> Figure:
     """Draw each method's mean step time as a bar: compute only, overlapped communication, exposed communication.
 
-    Each method is shown on the network it was trained with.
+    Each method is shown at its own bandwidth.
     """
     figure, [axes] = new_figure(1.5 + 0.42 * len(comparison.shown))
     busy, exposed, hidden = (
@@ -240,5 +237,4 @@ def plot_time_split(comparison: Comparison) -> Figure:
 
 
 def _describe_bandwidth(run: Run) -> str:
-    rate = get_bandwidth(run.conditions)
-    return "per-link bandwidths" if rate is None else rate_label(rate)
+    return "per-link bandwidths" if run.bandwidth is None else rate_label(run.bandwidth)

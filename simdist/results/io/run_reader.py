@@ -7,7 +7,7 @@ always kept separate from wall-clock time.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import groupby
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import pyarrow
 
-from simdist.compat.scenario_comparison import align_conditions, align_scenario, upgrade_scenario
+from simdist.compat.scenario_comparison import align_conditions, align_scenario, predates_software, upgrade_scenario
 from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.folder_format import check_folder
@@ -82,6 +82,9 @@ class Run:
         label: a display name that distinguishes the run from those it was loaded with.
         original: the scenario as stored; None if it equals ``scenario``.
         budgets: the runs merged into this one, shortest first (see :mod:`simdist.results.compare.budgets`).
+        changes: the overrides of timing settings under which the run is shown. ``scenario``, ``summary`` and ``steps``
+            include their effect (see :mod:`simdist.results.compare.assumptions`).
+        retimed_folder: the folder of the retiming with those overrides, if it is stored.
     """
 
     path: Path
@@ -93,6 +96,13 @@ class Run:
     label: str = ""
     original: Mapping[str, Any] | None = None
     budgets: tuple[Run, ...] = ()
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    retimed_folder: Path | None = None
+
+    @property
+    def timed_path(self) -> Path:
+        """The folder of the ledger and the trace."""
+        return self.retimed_folder or self.path
 
     @property
     def saved(self) -> Mapping[str, Any]:
@@ -110,9 +120,19 @@ class Run:
         return bool(self.summary.get("imported_losses"))
 
     @property
+    def lists_operators(self) -> bool:
+        """Whether the recording can be timed by ``compute.software``, which releases before 0.4.0 did not have."""
+        return not predates_software(self.saved)
+
+    @property
     def conditions(self) -> Mapping[str, Any]:
-        """The run's own network, compute and overlap settings; see :func:`get_conditions`."""
+        """The network, compute and overlap settings of ``steps``; see :func:`get_conditions`."""
         return get_conditions(self.scenario)
+
+    @property
+    def bandwidth(self) -> float | None:
+        """The bandwidth of ``steps`` in bit/s; see :func:`get_bandwidth`."""
+        return get_bandwidth(self.conditions)
 
     @cached_property
     def bottleneck_bytes_per_step(self) -> float | None:
@@ -141,8 +161,9 @@ class Run:
             recover_slow_link_bytes,  # loads networkx, which most readers never need
         )
 
-        scenario, steps = upgrade_stored_scenario(self.saved), len(self.steps["step"])
-        return recover_slow_link_bytes(self.path, scenario, steps, get_repetition(self.summary))
+        retimed = {} if self.retimed_folder is None else read_yaml(self.retimed_folder / "network.yaml")
+        scenario = upgrade_stored_scenario({**self.saved, **retimed})
+        return recover_slow_link_bytes(self.timed_path, scenario, len(self.steps["step"]), get_repetition(self.summary))
 
     @property
     def total_bytes_per_step(self) -> float:
@@ -220,7 +241,7 @@ class Run:
 
     def ledger(self, columns: Sequence[str] | None = None) -> Any:
         """Read all or the given columns of the transfer log ``ledger.parquet`` as a pyarrow table, without caching."""
-        return read_table(self.path / "ledger.parquet", columns)
+        return read_table(self.timed_path / "ledger.parquet", columns)
 
     @cached_property
     def steady_steps(self) -> SteadySteps:
@@ -312,6 +333,11 @@ def _align_retimings(
     retimed: Sequence[Retiming], saved: Mapping[str, Any], scenario: Mapping[str, Any]
 ) -> tuple[Retiming, ...]:
     return tuple(replace(one, conditions=align_conditions(one.conditions, saved, scenario)) for one in retimed)
+
+
+def read_retiming_conditions(run: Run, folder: Path) -> dict[str, Any]:
+    """Return the timing sections of one of a run's ``simdist retime`` results, as they compare with the run's own."""
+    return get_conditions(align_conditions(read_yaml(folder / "network.yaml"), run.saved, run.scenario))
 
 
 def read_retimed_run(run: Run, folder: Path) -> Run:

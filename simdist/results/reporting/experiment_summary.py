@@ -6,14 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
+from simdist.results.compare.assumptions import flatten_assumptions, format_changes, list_shown_changes
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import LABEL_DEFINITIONS, display_name, format_setting, join_words, rate_label
 from simdist.results.compare.privacy import describe_privacy
 from simdist.results.config_diff import flatten_config
 from simdist.results.imported_losses import describe_files
-from simdist.results.io.run_reader import get_bandwidth
+from simdist.results.io.run_reader import Run
 from simdist.results.launched_scripts import format_script
-from simdist.timing.compute.uncertainty import read_speed_settings
 from simdist.units import format_time
 
 _MODEL_SIZES = ("width", "hidden", "depth", "context", "rows", "columns")
@@ -22,14 +22,20 @@ _CORPORA = {"stdlib": "Python standard library sources", "torch": "PyTorch sourc
 
 
 def describe_experiment(comparison: Comparison) -> dict[str, str]:
-    """Return heading -> short description of the model, data, device mesh, network and low-rank settings.
+    """Return heading -> short description of the model, data, device mesh, timing and low-rank settings.
 
     Launched scripts are described by their commands instead. Headings that do not apply are omitted.
     """
     settings = [flatten_config(run.scenario) for run in comparison.shown_runs if not run.launched]
-    network = {"Device": _describe_devices(comparison), "Network": _describe_network(comparison)}
+    changes = (change for run in comparison.shown_runs for change in format_changes(list_shown_changes(run)))
+    timing = {
+        "Device": _describe_devices(comparison),
+        "Network": _describe_network(comparison),
+        "Overlap": _describe_overlap(comparison),
+        "Retimed with": join_words([*dict.fromkeys(changes)], limit=6),
+    }
     facts = _describe_scenarios(comparison, settings) if settings else {}
-    facts |= _describe_scripts(comparison) | network | {"Rank": _describe_ranks(settings)}
+    facts |= _describe_scripts(comparison) | timing | {"Rank": _describe_ranks(settings)}
     facts["Losses"] = describe_files([run.summary for run in comparison.shown_runs])
     return {heading: text for heading, text in facts.items() if text}
 
@@ -133,38 +139,51 @@ def _describe_schedules(settings: Sequence[Mapping[str, Any]]) -> str:
     return _list_values(name.rpartition(":")[2] for name in names) if any(map(display_name, names)) else ""
 
 
-def _list_conditions(comparison: Comparison) -> list[Mapping[str, Any]]:
-    timed = comparison.timings
-    return [timed.conditions] if timed.common and timed.conditions else [r.conditions for r in comparison.shown_runs]
-
-
 def _describe_devices(comparison: Comparison) -> str:
-    def describe(compute: Mapping[str, Any]) -> str:
+    def describe(run: Run) -> str:
+        compute = run.conditions["compute"]
         if not compute.get("device"):
             return ""
         if compute.get("profile"):
             return f"simulated {compute['device']} with measured times"
-        if read_speed_settings(compute)._operator_model is not None:
+        if "compute.software" in flatten_assumptions(run):
             scaled = "" if compute.get("scale") is None else ", scaled to a measured step"
             return f"simulated {compute['device']} with {compute['software']} software{scaled}"
         mfu = compute.get("mfu")
         return f"simulated {compute['device']}" + (f" at {100 * mfu:g}% MFU" if isinstance(mfu, float | int) else "")
 
-    return _list_values(describe(one["compute"]) for one in _list_conditions(comparison))
+    return _list_values(map(describe, comparison.shown_runs))
 
 
 def _describe_network(comparison: Comparison) -> str:
     """Describe the network on which the reported times were simulated, which may differ from the one in training."""
-    timed, conditions = comparison.timings, _list_conditions(comparison)
-    networks = [one["network"] for one in conditions]
+    networks = [run.conditions["network"] for run in comparison.shown_runs]
     parts = [_list_values(PurePath(str(one.get("topology", ""))).name for one in networks)]
-    if rates := timed.common or sorted(filter(None, map(get_bandwidth, conditions))):
+    if rates := comparison.timings.common or sorted(filter(None, (run.bandwidth for run in comparison.shown_runs))):
         parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
-    latencies = [one.get("latency") for one in networks if rates and one.get("latencies") is None]
-    if latency := _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one):
-        parts.append(f"latency {latency}")
+    parts.append(_describe_latency(comparison))
     if inner := _list_values(format_setting("network.bandwidth", one.get("island_bandwidth")) for one in networks):
         parts.append(f"{inner} within sites")
+    return ", ".join(filter(None, parts))
+
+
+def _describe_latency(comparison: Comparison) -> str:
+    networks = [run.conditions["network"] for run in comparison.shown_runs if run.bandwidth]
+    latencies = [one.get("latency") for one in networks if one.get("latencies") is None]
+    latency = _list_values(format_time(one) if isinstance(one, float) else str(one) for one in latencies if one)
+    return f"latency {latency}" if latency else ""
+
+
+def _describe_overlap(comparison: Comparison) -> str:
+    return _list_values(PurePath(str(run.conditions["overlap"].get("policy"))).name for run in comparison.shown_runs)
+
+
+def summarize_assumptions(comparison: Comparison) -> str:
+    """Return the overlap and the latency in a few words, for figures that are read without the report."""
+    if comparison.timing_differences:
+        return "runs are not timed alike"
+    overlap = _describe_overlap(comparison)
+    parts = ["no overlap" if overlap == "none" else f"overlap {overlap}", _describe_latency(comparison)]
     return ", ".join(filter(None, parts))
 
 

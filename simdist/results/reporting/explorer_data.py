@@ -14,9 +14,6 @@ import numpy as np
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import mean_over_seeds
-from simdist.results.compare.fastest_ranges import (
-    find_fastest_ranges,
-)
 from simdist.results.compare.labels import rate_label
 from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
@@ -25,7 +22,7 @@ from simdist.results.figures.bytes import traffic_name
 from simdist.results.figures.fastest_ranges import get_range_color
 from simdist.results.figures.loss import loss_limits, mean_loss_curve
 from simdist.results.figures.style import LineStyle, assign_styles, loss_label
-from simdist.results.io.run_reader import Run, get_bandwidth
+from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Column
 from simdist.results.reporting.headline import state_winner
 from simdist.results.reporting.step_timeline import summarize_trace
@@ -45,9 +42,23 @@ _SYMBOLS = {
 def build_explorer_data(comparison: Comparison) -> dict[str, Any]:
     """Return JSON data for the interactive charts: loss ``curves``, and a step breakdown per method in ``steps``."""
     return {
-        "curves": None if comparison.lacks_losses else _curves(comparison),
-        "steps": [{"name": label, **_step_breakdown(run)} for label, run in comparison.first_runs.items()],
+        "curves": _curves(comparison, assign_styles(comparison)),
+        "steps": [{"name": label, **_step_breakdown(run, comparison)} for label, run in comparison.first_runs.items()],
     }
+
+
+def build_alternative_data(comparison: Comparison) -> list[dict[str, Any]]:
+    """Return JSON data for each alternative that was simulated: its ``name``, its ``curves`` and its one ``stop``."""
+    styles = assign_styles(comparison)
+    return [
+        {
+            "name": name,
+            "curves": _curves(other, styles),
+            "stop": None if other.lacks_losses else _describe_stop(other, styles),
+        }
+        for name, _, other, _ in comparison.alternatives
+        if other
+    ]
 
 
 def build_target_data(comparisons: Sequence[Comparison]) -> dict[str, Any]:
@@ -99,7 +110,7 @@ def _describe_stop(comparison: Comparison, styles: Mapping[str, LineStyle]) -> d
                 "color": get_range_color(one, styles),
                 "end": one.end and one.end.text,
             }
-            for one in find_fastest_ranges(comparison)
+            for one in comparison.ranges
         ],
     }
 
@@ -113,15 +124,15 @@ def _describe_style(style: LineStyle) -> dict[str, Any]:
     return {"color": style.color, "dashes": _svg_dashes(style.dashes), "symbol": _SYMBOLS[style.marker], "fill": fill}
 
 
-def _curves(comparison: Comparison) -> dict[str, Any]:
+def _curves(comparison: Comparison, styles: Mapping[str, LineStyle]) -> dict[str, Any] | None:
+    if comparison.lacks_losses:
+        return None
     kind = comparison.target.kind
     networks = comparison.timed_networks
     own = {run: run.steps for run in comparison.shown_runs}
     slow_links = {
-        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run, comparison.timings.conditions)}
-        for run in comparison.shown_runs
+        run: {**run.steps, "slow_link_bytes": accumulate_slow_link_bytes(run)} for run in comparison.shown_runs
     }
-    styles = assign_styles(comparison)
 
     def line(method: Method) -> dict[str, Any]:
         steps, losses = mean_loss_curve(method, own, kind, lambda columns: columns["step"])
@@ -162,9 +173,9 @@ def _to_json(values: Column) -> list[float | None]:
     return [float(f"{value:.5g}") if math.isfinite(value) else None for value in values.tolist()]
 
 
-def _step_breakdown(run: Run) -> dict[str, Any]:
+def _step_breakdown(run: Run, comparison: Comparison) -> dict[str, Any]:
     rows: list[list[Any]] = []
-    if (run.path / "ledger.parquet").exists():
+    if (run.timed_path / "ledger.parquet").exists():
         by = run.bytes_by(*LEDGER_KEYS).items()
         entries: list[list[Any]] = [
             [traffic_name(purpose, ""), *names, round(size, 1)] for (purpose, *names), size in by
@@ -172,6 +183,8 @@ def _step_breakdown(run: Run) -> dict[str, Any]:
         rows, rest = entries[:MAX_LEDGER_ROWS], entries[MAX_LEDGER_ROWS:]
         if rest:
             rows.append([*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)])
-    rate = get_bandwidth(run.conditions)
-    bandwidth = rate_label(rate) if rate else "the configured link rates"
-    return {"ledger": rows, "bandwidth": bandwidth, **summarize_trace(run.path / "trace.json", skip_first=run.launched)}
+    bandwidth = rate_label(run.bandwidth) if run.bandwidth else "the configured link rates"
+    if comparison.alignment:  # no trace is simulated in memory
+        bandwidth += ", with the run's own model of GPU time"
+    trace = summarize_trace(run.timed_path / "trace.json", skip_first=run.launched)
+    return {"ledger": rows, "bandwidth": bandwidth, **trace}

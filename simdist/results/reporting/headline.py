@@ -8,16 +8,14 @@ from typing import NamedTuple
 
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
-from simdist.results.compare.fastest_ranges import (
-    FastestRange,
-    describe_imprecision,
-    find_fastest_ranges,
-)
+from simdist.results.compare.fastest_ranges import FastestRange, describe_imprecision
 from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
-from simdist.results.compare.missed_targets import compare_at_shared_loss, find_near_misses, find_shared_loss
+from simdist.results.compare.loss_metrics import round_target_up
+from simdist.results.compare.methods import find_shared_loss, list_reaching
+from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.ranking import Verdict
-from simdist.results.compare.target_stops import round_target_up
 from simdist.results.compare.traffic import BYTES_NOTE
+from simdist.results.compare.winners import describe_alternatives, find_leaders, name_winner
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.results.summary_tables.base import (
     RATIO_SCALES,
@@ -45,17 +43,20 @@ class Conclusion(NamedTuple):
     Attributes:
         statements: sentences, of which the last introduces ``ranges`` if there are any.
         ranges: each range of bandwidth, with the name of what is fastest there and a remark in parentheses, if any.
+        robustness: whether the winners hold under other assumptions; empty if that was not tested.
         notes: definitions and qualifications.
     """
 
     statements: list[str]
     ranges: list[tuple[FastestRange, str, str]]
+    robustness: str
     notes: list[str]
 
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
     """Return what is fastest in each range of bandwidth or, without ranges, the best time, final loss and bytes."""
-    statements = []
+    statements = [*filter(None, [comparison.timing_differences, comparison.alignment])]
+    robustness = describe_alternatives(comparison)
     if comparison.mixes_revisions:
         statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
@@ -64,8 +65,8 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         statements.append(f"Among the {len(comparison.shown)} methods shown:")
     if comparison.lacks_losses:
         statements += [f"{_describe_steps(comparison)}.", f"No loss was recorded; {_describe_bytes(comparison)}."]
-        return Conclusion(statements, [], [])
-    if ranges := find_fastest_ranges(comparison):
+        return Conclusion(statements, [], robustness, [])
+    if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
         statements.append(f"Fastest to {comparison.target.goal}, by bandwidth of {link}:")
     else:
@@ -74,37 +75,36 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         statements += [f"{alone}.", f"Across sites: {times}."] if alone else [f"{times}."]
         statements.append(f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.")
     notes = [*_explain_one_site(comparison, ranges), *describe_imprecision(ranges), *_describe_misses(comparison)]
-    return Conclusion(statements, [(one, *_name_fastest(comparison, one)) for one in ranges], notes)
+    rows = [(fastest, name_winner(comparison, fastest), _qualify_lead(fastest)) for fastest in ranges]
+    return Conclusion(statements, rows, robustness, [*notes, *_explain_shared_target(comparison)])
 
 
 def state_conclusion(comparison: Comparison) -> str:
-    """Return the conclusion as lines of text; it is at the shared loss if too few methods reach the default target."""
-    shared = compare_at_shared_loss(comparison)
-    statements, ranges, notes = build_conclusion(shared or comparison)
+    """Return the conclusion as lines of text."""
+    statements, ranges, robustness, notes = build_conclusion(comparison)
     width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
     rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]
-    if shared:
-        notes.append(explain_shared_target(comparison))
-    return "\n".join([*statements, *rows, *notes])
+    return "\n".join(filter(None, [*statements, *rows, robustness, *notes]))
 
 
-def explain_shared_target(comparison: Comparison) -> str:
-    """Return why the conclusion is not at the comparison's own target, and how to get that one."""
-    who = f"Only {join_labels(comparison.reaching, limit=3)}" if comparison.reaching else "No method"
-    verb = "reach" if len(comparison.reaching) > 1 else "reaches"
-    option = f"--target {round_target_up(comparison.target.loss):.4g}"
-    return f"This is the lowest loss that the methods share. {who} {verb} the baseline's final loss ({option})."
+def _explain_shared_target(comparison: Comparison) -> list[str]:
+    """Say why the target is not the baseline's final loss, and how to get that one."""
+    if (default := comparison.baseline_target) is None:
+        return []
+    reaching = list_reaching(comparison.shown, default)
+    who = f"Only {join_labels(reaching, limit=3)}" if reaching else "No method"
+    verb = "reach" if len(reaching) > 1 else "reaches"
+    option = f"--target {round_target_up(default.loss):.4g}"
+    return [f"This is the lowest loss that the methods share. {who} {verb} the baseline's final loss ({option})."]
 
 
-def _name_fastest(comparison: Comparison, fastest: FastestRange) -> tuple[str, str]:
-    if fastest.is_one_site and comparison.one_site:
-        return f"{quote_label(comparison.one_site.method)} on one site alone", ""
+def _qualify_lead(fastest: FastestRange) -> str:
     remarks = ["tied"] if len(fastest.labels) > 1 else []
     if fastest.rivals:
         remarks.append(f"{join_labels(fastest.rivals, 'or', 3)} may be as fast")
     elif fastest.undecided:
         remarks.append(f"not significant at {join_words([*map(rate_label, fastest.undecided)], limit=3)}")
-    return join_labels(fastest.labels, "or", 3), f"({'; '.join(remarks)})" if remarks else ""
+    return f"({'; '.join(remarks)})" if remarks else ""
 
 
 def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> list[str]:
@@ -114,7 +114,7 @@ def _explain_one_site(comparison: Comparison, ranges: list[FastestRange]) -> lis
     workers = comparison.first_runs[alone.method].summary.get("workers")
     verb = "takes" if alone.workers == 1 else "take"
     notes = [f"One site alone: {alone.workers} of the {workers} workers {verb} the whole batch, without the slow link."]
-    across = find_fastest_ranges(comparison, with_one_site=False)
+    across = comparison.ranges_across_sites
     if {one.labels[0] for one in across} - {label for one in ranges for label in one.labels}:
         parts = [one.names[0] + (f" up to {one.end.text}" if one.end else "") for one in across]
         notes.append(f"Fastest on all sites: {', then '.join(parts)}.")
@@ -132,14 +132,14 @@ def _describe_misses(comparison: Comparison) -> list[str]:
         verb = "does" if len(missing) == 1 else "do"
         every_seed = " with every seed" if comparison.seeds > 1 else ""
         parts.append(f"{join_labels(missing, limit=3)} {verb} not reach {'it' if near else 'the target'}{every_seed}")
-    if parts and (loss := find_shared_loss(comparison)) is not None:
+    if parts and (loss := find_shared_loss(comparison.shown, comparison.target)) is not None:
         parts.append(f"compare all methods with --target {loss:.4g}")
     return [f"{'; '.join(parts)}."] if parts else []
 
 
 def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
     """Return who reaches the target first on ``comparison.timed_networks[at]``, and the rest of the statement."""
-    leaders, verdict = _find_leaders(comparison, at), comparison.time_ranking.at(at)
+    leaders, verdict = find_leaders(comparison, at), comparison.time_ranking.at(at)
     if not leaders or verdict is None:
         return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
     who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
@@ -225,11 +225,9 @@ def format_headline_table(comparison: Comparison, width: int = 100) -> str:
 def _describe_steps(comparison: Comparison) -> str:
     """State the shortest step time at the lowest and the highest bandwidth, and which methods have it."""
     networks, by_leaders = [*comparison.step_seconds], dict[str, list[str]]()
-    for place in dict.fromkeys((networks[0], networks[-1])):
-        times = comparison.step_seconds[place]
-        least = min(times.values())
-        leaders = [label for label, seconds in times.items() if seconds <= least * (1 + TIE_TOLERANCE)]
-        who = _name_methods(comparison, leaders)
+    for place, at in {networks[0]: 0, networks[-1]: -1}.items():
+        least = min(comparison.step_seconds[place].values())
+        who = _name_methods(comparison, find_leaders(comparison, at))
         by_leaders.setdefault(who, []).append(seconds_text(least) + _describe_network(place))
     if len(comparison.shown) == 1:
         return f"A step of {who} takes a simulated {join_words(by_leaders[who])}"
@@ -258,7 +256,7 @@ def _describe_times(comparison: Comparison) -> str:
         who = f"Only {name} reaches {goal}{every_seed}," if rivals else f"{name} reaches {goal}"
         return f"{who} in a simulated {join_words(times)}"
 
-    leaders = _find_leaders(comparison, 0)  # several networks would have given ranges
+    leaders = find_leaders(comparison, 0)  # several networks would have given ranges
     verb = "is fastest to" if len(leaders) == 1 else "tie for the shortest time to"
     text = f"{_name_methods(comparison, leaders, True)} {verb} {goal}{_describe_network(networks[0])}"
     if others := {label: means[label][0] for label in reaching if label not in leaders}:
@@ -271,13 +269,6 @@ def _describe_times(comparison: Comparison) -> str:
     if undecided := _list_undecided(comparison, comparison.time_ranking.at(0), leaders):
         text += f", but the lead over {join_labels(undecided, limit=2)} is not significant"
     return text
-
-
-def _find_leaders(comparison: Comparison, at: int) -> list[str]:
-    """Return the methods that tie for the shortest time to the target on the network with the index ``at``."""
-    means = {label: comparison.mean_log_times[label][at] for label in comparison.reaching}
-    best = min(means.values(), default=math.inf)
-    return [label for label, mean in means.items() if mean - best < TIE_TOLERANCE]
 
 
 def _format_log_time(log_seconds: float) -> str:

@@ -6,6 +6,7 @@ import base64
 import gzip
 import math
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -16,31 +17,34 @@ from typing import Any
 import jinja2
 
 from simdist.errors import InputError, format_command
+from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
-from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.fastest_ranges import (
-    FastestRange,
-    find_fastest_ranges,
-)
+from simdist.results.compare.comparison import Alternative, Comparison, compare
+from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.labels import find_differing_settings, join_labels
-from simdist.results.compare.missed_targets import compare_at_shared_loss
 from simdist.results.compare.target_stops import choose_target_stops
-from simdist.results.compare.timings import key_without_bandwidth
+from simdist.results.compare.timings import list_bandwidths
+from simdist.results.compare.winners import winners_hold
 from simdist.results.config_diff import flatten_config
-from simdist.results.figures.comparison import ReportFigure, draw_all, save_figure
+from simdist.results.figures.comparison import SHARED_FIGURE, ReportFigure, draw_all, save_figure
 from simdist.results.figures.fastest_ranges import get_range_color
 from simdist.results.figures.style import assign_styles
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.run_reader import Run, get_bandwidth
+from simdist.results.io.run_reader import Run
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
-from simdist.results.reporting.explorer_data import REPLACED_FIGURES, build_explorer_data, build_target_data
+from simdist.results.reporting.explorer_data import (
+    REPLACED_FIGURES,
+    build_alternative_data,
+    build_explorer_data,
+    build_target_data,
+)
 from simdist.results.reporting.headline import (
     build_conclusion,
     build_headline_table,
-    explain_shared_target,
     state_conclusion,
 )
+from simdist.results.summary_tables.alternatives import AS_STATED, build_fastest_table
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
 from simdist.results.summary_tables.budgets import build_budget_table, build_loss_in_time_table
@@ -73,7 +77,6 @@ __all__ = [
 
 #: the first of these figures that can be drawn goes on the first screen
 _LEAD_FIGURES = (
-    "shared_time_vs_bandwidth",
     "time_vs_bandwidth",
     "nu_vs_rank",
     "loss_by_rank",
@@ -82,6 +85,7 @@ _LEAD_FIGURES = (
     "time_split",
 )
 _MAX_SETTING_COLUMNS = 6
+_FIGURE_SUFFIXES = ("png", "svg", "pdf")
 _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
 
 
@@ -120,6 +124,7 @@ def write_report(
         if used.rows:
             used.write(folder / "figures")
         images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
+        _match_figure_files(figures, comparison, folder / "figures")
         texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
         (folder / "figures" / "tables.md").write_text("\n".join(texts), encoding="utf-8")
@@ -127,6 +132,15 @@ def write_report(
     except OSError as error:
         raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
+
+
+def _match_figure_files(figures: Sequence[ReportFigure], comparison: Comparison, folder: Path) -> None:
+    """Delete an earlier report's files of omitted figures, and copy the main figure to its second name, if any."""
+    for suffix in _FIGURE_SUFFIXES:
+        for name in (SHARED_FIGURE, *(drawn.name for drawn in figures if drawn.figure is None)):
+            (folder / f"{name}.{suffix}").unlink(missing_ok=True)
+        if comparison.baseline_target and (main := folder / f"time_vs_bandwidth.{suffix}").exists():
+            shutil.copyfile(main, folder / f"{SHARED_FIGURE}.{suffix}")
 
 
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
@@ -181,11 +195,17 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates += [build_loss_in_time_table(comparison), build_budget_table(comparison)]
     candidates += [*time_tables(comparison), step_time_table(comparison), setting_table(comparison)]
     candidates = [mark_near_misses(table, comparison) for table in candidates]
-    if shared := compare_at_shared_loss(comparison):
-        candidates.append(replace(time_tables(shared)[0], name="shared_times"))
+    candidates.insert(1, build_fastest_table(comparison))
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [table.mark_origin(comparison.origin) for table in candidates if table.rows]
+
+
+def build_exported_tables(comparison: Comparison, used: UtilizationTable | None = None) -> list[Table]:
+    """Return :func:`build_tables`, and ``times`` under its second name if the target is a shared loss."""
+    tables = build_tables(comparison, used)
+    shared = [replace(one, name="shared_times") for one in tables if one.name == "times" and comparison.baseline_target]
+    return [*tables, *shared]
 
 
 def shorten_table(table: Table, comparison: Comparison) -> Table:
@@ -196,15 +216,17 @@ def shorten_table(table: Table, comparison: Comparison) -> Table:
 def build_report_data(comparison: Comparison, used: UtilizationTable | None = None) -> dict[str, Any]:
     """Return the report as JSON data: the experiment, conclusion, warnings, target and all tables by name."""
     target = comparison.target
-    records = {table.name: table.records() for table in build_tables(comparison, used)}
+    records = {table.name: table.records() for table in build_exported_tables(comparison, used)}
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
-        "fastest": [_export_range(one) for one in find_fastest_ranges(comparison)],
+        "fastest": [*map(_export_range, comparison.ranges)],
+        "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
-        | ({"metric": target.metric.column, "value": target.value} if target.metric else {}),
+        | ({"metric": target.metric.column, "value": target.value} if target.metric else {})
+        | ({"baseline_loss": comparison.baseline_target.loss} if comparison.baseline_target else {}),
         **{
             name: [{title: _to_json(value) for title, value in row.items()} for row in rows]
             for name, rows in records.items()
@@ -215,6 +237,16 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
 def _export_range(fastest: FastestRange) -> dict[str, Any]:
     bounds = [fastest.start.low, fastest.start.high] if fastest.start else None
     return {"from": fastest.low, "to": fastest.high, "methods": [*fastest.labels], "from_bounds": bounds}
+
+
+def _export_alternative(comparison: Comparison, alternative: Alternative) -> dict[str, Any]:
+    other = alternative.comparison
+    return {
+        "name": alternative.name,
+        "settings": dict(alternative.changes),
+        "winners_hold": other and winners_hold(comparison, other),
+        "fastest": other and [*map(_export_range, other.ranges)],
+    }
 
 
 def _to_json(value: Any) -> Any:
@@ -248,14 +280,13 @@ def _render(
 ) -> str:
     losses = choose_target_stops(comparison)
     stops = [*comparison.vary_target(losses)] if losses else []
-    shared = compare_at_shared_loss(comparison)
-    first = shared if shared and shared.target.loss in losses else comparison
-    targets = {**build_target_data(stops), "start": losses.index(first.target.loss)} if stops else None
+    targets = {**build_target_data(stops), "start": losses.index(comparison.target.loss)} if stops else None
     return _template().render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
-        first=first,
-        shared_note=explain_shared_target(comparison) if first is shared else "",
+        alternatives=[one for one in comparison.alternatives if one.comparison],
+        format_changes=format_changes,
+        as_stated=AS_STATED,
         build_conclusion=build_conclusion,
         get_range_color=partial(get_range_color, styles=assign_styles(comparison)),
         definitions=define_labels(comparison),
@@ -266,7 +297,7 @@ def _render(
         figures=figures,
         images=images,
         comparison=comparison,
-        conditions=_flat_text(comparison.timings.conditions or {}),
+        conditions=_list_shared_conditions(comparison.shown_runs),
         used=used,
         differ=_differences_table(comparison.runs),
         commands=_commands(comparison, folder),
@@ -274,7 +305,11 @@ def _render(
         notices=comparison.notices(folder),
         cautions=[text for text in comparison.cautions if text not in comparison.target_cautions],
         losses=_loss_definitions(comparison.runs),
-        explorer={**build_explorer_data(comparison), "targets": targets},
+        explorer={
+            **build_explorer_data(comparison),
+            "targets": targets,
+            "alternatives": build_alternative_data(comparison),
+        },
         plotly=_pack_plotly(),
         replaced=REPLACED_FIGURES,
     )
@@ -337,19 +372,14 @@ def _commands(comparison: Comparison, folder: Path) -> list[str]:
         rerun = Path("again", _slug(run.label))
         file = Path(os.path.relpath(run.path, folder), "scenario.yaml")
         lines.append(format_command("plan" if run.summary.get("engine") == "plan" else "run", file, "--out", rerun))
-        retimings = [
-            retiming
-            for retiming in run.retimed
-            if key_without_bandwidth(retiming.conditions) == key_without_bandwidth(run.conditions)
-        ]
-        rates = dict.fromkeys(
-            _exact_rate(retiming.bandwidth)
-            for retiming in retimings
-            if retiming.bandwidth != get_bandwidth(run.conditions)
-        )
-        if rates:
+        if rates := [_exact_rate(rate) for rate in list_bandwidths(run) if rate != run.bandwidth or run.changes]:
             lines.append(format_command("retime", rerun, f"network.bandwidth={','.join(rates)}"))
-    return [*lines, "simdist report again"]
+    changes = dict.fromkeys(change for run in comparison.runs for change in format_changes(list_shown_changes(run)))
+    options = [word for change in changes for word in ("--retime", change)]
+    if (target := comparison.target).by_hand:
+        relation = f"{target.quantity}{'>=' if target.metric.sign < 0 else '<='}" if target.metric else ""
+        options += ["--target", f"{relation}{target.value!r}"]
+    return [*lines, format_command("report", "again", *options)]
 
 
 def _exact_rate(rate: float) -> str:
@@ -359,6 +389,11 @@ def _exact_rate(rate: float) -> str:
 
 def _slug(label: str) -> str:
     return "".join(letter if letter.isalnum() or letter in "._=-" else "-" for letter in label.lower())
+
+
+def _list_shared_conditions(runs: Sequence[Run]) -> dict[str, str]:
+    first, *others = (_flat_text(run.conditions) for run in runs)
+    return {key: text for key, text in first.items() if all(other.get(key) == text for other in others)}
 
 
 def _flat_text(settings: Mapping[str, Any]) -> dict[str, str]:

@@ -54,7 +54,7 @@ def describe_one_site(comparison: Comparison) -> str:
 
 
 def winners_table(comparison: Comparison) -> Table:
-    """Return the best method, its lead and its significance for each criterion; empty for a single method."""
+    """Return the best choice, its lead and its significance for each criterion; empty if there is only one choice."""
     rows: list[Row] = [
         [
             question,
@@ -63,7 +63,8 @@ def winners_table(comparison: Comparison) -> Table:
             _lead_cell(verdict, value, better),
             _describe_significance(verdict, comparison.well_tuned),
         ]
-        for question, verdict, value, better in (_criteria(comparison) if len(comparison.shown) > 1 else ())
+        for question, verdict, value, better in _criteria(comparison)
+        if len(comparison.shown) > 1 or verdict.runner_up
     ]
     return Table(
         "winners", "Best method by criterion", ["question", "ahead", "value", "lead over the next", "decided"], rows
@@ -83,8 +84,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
     if not comparison.target.exists:
         return
     for target in filter(None, [comparison.target, comparison.low_target]):
-        times = comparison.log_times_to(target)
-        ranking = rank_methods(times, comparison.final_losses)
+        times, ranking = comparison.rank_choices(target)
         for at, place in enumerate(comparison.panel_networks):
             if verdict := ranking.at(at):
                 logs = [one[at] for one in times[verdict.leader].values()]
@@ -232,6 +232,9 @@ def time_tables(comparison: Comparison) -> list[Table]:
         for method in comparison.shown:
             cells = zip(logs[method.label].tolist(), units, strict=True)
             reached.append([method.label, *(to_target_cell(method, by_seed, unit) for by_seed, unit in cells)])
+        if alone := comparison.one_site:
+            interval = mean_interval([log[0] for log in comparison.rank_choices(target)[0][alone.label].values()])
+            reached.append([alone.label, *(geomean_cell(interval, unit) for unit in units)])
     for method in comparison.shown if rates else ():
         ends = [[float(table[run]["simulated_seconds"][-1]) for run in method.averaged_runs] for table in under]
         whole.append([method.label, *(Cell(seconds_text(mean), mean) for mean in map(statistics.fmean, ends))])

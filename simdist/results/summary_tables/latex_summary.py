@@ -8,25 +8,30 @@ from collections.abc import Sequence
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.privacy import describe_privacy
-from simdist.results.compare.ranking import Verdict, rank_methods
+from simdist.results.compare.ranking import Verdict
 from simdist.results.formats.latex import escape_latex, format_latex_row, format_latex_table
+from simdist.results.reporting.experiment_summary import summarize_assumptions
 from simdist.results.summary_tables.base import SIZE_SCALES, TIME_SCALES, choose_common_unit, format_short, mean_cell
 from simdist.results.summary_tables.comparison import describe_one_site
 from simdist.results.summary_tables.privacy import build_epsilon_cells
 
 
 def paper_table(comparison: Comparison) -> str:
-    """Return a LaTeX ``table`` (booktabs) of losses, bytes and times, with one row per plotted method.
+    """Return a LaTeX ``table`` (booktabs) of losses, bytes and times, with a row per plotted method and one site.
 
     In a column with significant differences, the best value and those not significantly worse are bold.
     """
-    target, shown, seeds = comparison.target, comparison.shown, comparison.seeds
+    target = comparison.target
+    shown = comparison.shown
+    seeds = comparison.seeds
+    reference = comparison.one_site
+    labels = [*comparison.first_runs, *comparison.one_site_curve]
     sent = [size for sizes in comparison.traffic.values() for size in sizes.values()]
     [(scale, unit)] = choose_common_unit([[math.log(size)] for size in sent if size > 0], SIZE_SCALES)
     losses = [mean_cell(mean_interval([*method.settings[0].losses.values()])).text for method in shown]
     # per column: two-line heading, cell texts, and ranking
     columns: list[tuple[tuple[str, str], Sequence[str], Verdict | None]] = [
-        (("", "method"), [method.label for method in shown], None),
+        (("", "method"), labels, None),
         (("final", "loss"), losses, comparison.final_loss_verdict),
         *(
             ((kind, unit), [format_short(size / scale) for size in sizes.values()], None)
@@ -38,9 +43,9 @@ def paper_table(comparison: Comparison) -> str:
         columns.append((("", "ε"), [cell.text for cell in epsilons], None))
     first_time = len(columns)
     if target.exists:
-        logs = [[*comparison.log_times[method.label].values()] for method in shown]
+        by_label, ranking = comparison.rank_choices(target)
+        logs = [[*by_label[label].values()] for label in labels]
         [(scale, unit)] = choose_common_unit([column for one in logs for column in zip(*one, strict=True)], TIME_SCALES)
-        ranking = rank_methods(comparison.log_times, comparison.final_losses)
         for at, place in enumerate(comparison.panel_networks):
             means = [math.exp(math.fsum(each[at] for each in one) / len(one)) for one in logs]
             texts = [format_short(mean / scale) if math.isfinite(mean) else "–" for mean in means]
@@ -54,13 +59,14 @@ def paper_table(comparison: Comparison) -> str:
         [(scale, unit)] = choose_common_unit(logs_per_step, TIME_SCALES)
         for place, one in zip(comparison.panel_networks, times, strict=True):
             columns.append(((f"{unit} per step at", place), [format_short(x / scale) for x in one.values()], None))
-    if comparison.origin:
-        caption += f" ({comparison.origin})"
+    caption += f" ({'; '.join(filter(None, [comparison.origin, summarize_assumptions(comparison)]))})"
     if seeds > 1:
         caption += f"; means over {seeds} seeds, ± their 95 % interval"
     if epsilons:
         caption += f". Privacy: {describe_privacy(comparison.shown_runs)}"
-    bold = [[_is_best(one.label, texts[row], best) for _, texts, best in columns] for row, one in enumerate(shown)]
+    if reference:  # its loss is its method's, and only its times are of interest
+        columns = [(title, [*texts, ""][: len(labels)], best) for title, texts, best in columns]
+    bold = [[_is_best(label, texts[row], best) for _, texts, best in columns] for row, label in enumerate(labels)]
     if alone := describe_one_site(comparison):
         caption += f". {alone}"
     if any(map(any, bold)):

@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import bytes_to_loss, lacks_loss, time_to_loss
-from simdist.results.compare.traffic import get_slow_link_bytes
 from simdist.results.io.run_reader import Run
 from simdist.results.io.stored_mesh import BUBBLES_NOTE, has_pipeline
 from simdist.results.summary_tables.base import Cell, Table, number_text, seconds_text, size_text
@@ -43,7 +42,7 @@ def _row(comparison: Comparison, run: Run) -> list[Cell | str]:
         _cell((run.scenario.get("optimizer") or {}).get("lr"), number_text),
         _cell(summary.get("final_train_loss"), number_text, so_far),
         _cell(summary.get("final_val_loss"), number_text, so_far),
-        _cell(get_slow_link_bytes(run, comparison.timings.conditions), size_text),
+        _cell(run.bottleneck_bytes_per_step, size_text),
         _cell(run.total_bytes_per_step, size_text),
         _cell(summary.get("sent_bytes_per_worker_per_step"), size_text),
         _cell(summary.get("sent_bytes_total"), size_text, so_far),

@@ -1,64 +1,204 @@
-"""Comparisons whose missing times are simulated in memory, without writing retimings."""
+"""Construction of a report's comparison, whose missing times are simulated in memory."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from simdist.communication.event_log import EventLog
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
-from simdist.results.compare.comparison import Comparison, compare
-from simdist.results.compare.fastest_ranges import collect_time_curves, find_fastest_ranges
-from simdist.results.compare.interpolation import bound_seconds_below, interpolate_seconds
+from simdist.named_config import to_plain_data
+from simdist.results.compare.assumptions import (
+    find_subjects,
+    flatten_assumptions,
+    format_changes,
+    list_changes,
+    select_retimings,
+    split_request,
+)
+from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_runs
 from simdist.results.compare.labels import join_labels
-from simdist.results.compare.methods import Method
-from simdist.results.compare.missed_targets import compare_at_shared_loss
-from simdist.results.compare.timings import Timings, key_without_bandwidth
+from simdist.results.compare.timings import list_bandwidths
+from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
-from simdist.results.io.run_reader import Retiming, Run, StepColumns, get_bandwidth
-from simdist.results.io.schemas import Column
-from simdist.runs.retime.inputs import read_repeated_steps, read_timing_config, reject_time_overflow
-from simdist.runs.retime.required_bandwidth import BOTTLENECK_FACTOR
-from simdist.scenario.link_rates import UNLIMITED_WINDOW, depends_on_bandwidth
-from simdist.scenario.overrides import S, override
+from simdist.results.io.run_reader import Run, find_runs
+from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.retime.alternatives import list_alternatives
+from simdist.runs.retime.crossovers import refine_crossovers
+from simdist.runs.retime.inputs import read_shown_config, read_timing_config
+from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
+from simdist.scenario.link_rates import depends_on_bandwidth
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+from simdist.timing.compute.settings import DEFAULT_MFU
 
 #: Bandwidths in bit/s at which runs with imported losses are shown, unless they were retimed.
 DEFAULT_BANDWIDTHS = (1e8, 3e8, 1e9, 3e9, 1e10, 3e10, 1e11, 4e11)
-#: the most bandwidths that are added for one target
-MAX_PROBES = 8
-#: An event-driven run with more waves over all workers is not retimed, because each bandwidth would take seconds.
-MAX_WAVES = 200_000
-#: Away from the crossovers, a method is retimed if it could beat the fastest by this factor.
-_HIDDEN_LEAD = 1.05
+#: the most points of a requested grid, other than the first, under which the conclusion is tested
+MAX_REQUESTED_ALTERNATIVES = 6
 
 
 def build_comparison(
-    paths: Sequence[Path], target: float | str | None = None, by: Sequence[str] | None = None, trusted: Any = ()
+    paths: Sequence[Path],
+    target: float | str | None = None,
+    by: Sequence[str] | None = None,
+    trusted: Any = (),
+    *,
+    retime: Mapping[str, list[Any]] = {},
+    requested: Sequence[Path] = (),
+    with_alternatives: bool = False,
 ) -> Comparison:
-    """Compare the runs below ``paths``, with a one-site baseline, and retime imported curves and crossovers.
+    """Compare the runs below ``paths`` with each other and with one site alone.
 
     Args:
         target, by: see :func:`simdist.results.compare.comparison.compare`.
         trusted: the settings, as plain data, with which this process has trained the runs. Only then may their own
             models and classes be loaded, which a plan for one site needs.
+        retime: the grid at which the user has just had the runs retimed, which takes precedence over stored retimings.
+            If it varies more than the bandwidth, one point gives the times, and the others are alternatives.
+        requested: the same as the folders of retimings, if there is no grid.
+        with_alternatives: whether to test the conclusion under other assumptions.
     """
-    with block_scenario_imports(trusted):
-        comparison = compare(paths, target, by, _add_bandwidths)
-        comparison = _add_one_site(replace(comparison, notes=_check_window(comparison)), bool(trusted))
-        comparison = replace(comparison, timings=refine_crossovers(comparison))
-        if shared := compare_at_shared_loss(comparison):
-            comparison = replace(comparison, timings=refine_crossovers(shared))
-        return comparison
+    with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
+        runs = find_runs(paths)
+        simulator = RunSimulator()
+
+        def decide(folders: Sequence[Path]) -> Comparison:
+            comparison = compare_alike(runs, target, by, folders, simulator)
+            return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
+
+        first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
+        comparison = add_folder_context(decide(first), paths)
+        if not with_alternatives or count_choices(comparison) < 2:
+            return comparison
+        asked = [_describe_requested(comparison, decide(folders)) for folders in others[:MAX_REQUESTED_ALTERNATIVES]]
+        if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
+            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+        usual = [
+            one
+            for one in list_alternatives(comparison, simulator)
+            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+        ]
+        return replace(comparison, alternatives=[*asked, *usual])
 
 
-def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
+def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:
+    """Add a note if ``--set`` gives timing settings that the comparison's times do not have."""
+    with suppress(InputError), block_scenario_imports(changes):  # the table of required bandwidths reports errors
+        shown = map(read_shown_config, comparison.first_runs.values() if changes else ())
+        if all(override(settings, changes) == settings for settings in shown):
+            return comparison
+    note = (
+        f"{', '.join(format_changes(changes))} applies only to utilization and the bandwidth needed for it. Give it "
+        "with --retime to change the conclusion and all other times."
+    )
+    return replace(comparison, notes=[*comparison.notes, note])
+
+
+def list_retimed_folders(runs: Sequence[Run], retime: Mapping[str, list[Any]]) -> list[Path]:
+    """Return the folders that ``--retime`` has written for the runs."""
+    folders: list[Path] = []
+    for run in (run for run in runs if retime and (run.path / "retimed").is_dir()):
+        points = expand_grid(read_timing_config(run.path, retime), retime)
+        named = (run.path / "retimed" / point.name for point in use_existing_folder_names(points, run.path / "retimed"))
+        folders += filter(Path.is_dir, named)
+    return folders
+
+
+def compare_alike(
+    runs: Sequence[Run],
+    target: float | str | None,
+    by: Sequence[str] | None,
+    requested: Sequence[Path],
+    simulator: RunSimulator,
+) -> Comparison:
+    """Compare runs under the requested or stored timing settings, with one model of GPU time and equal bandwidths.
+
+    Args:
+        requested: see :func:`simdist.results.compare.assumptions.select_retimings`.
+    """
+    # A request for other settings alone keeps the bandwidths that the report would have had.
+    kept = _list_rates(select_retimings(runs)) if 0 < len(requested) <= len(runs) else []
+    runs, alignment = align_gpu_times(select_retimings(runs, requested), simulator)
+    rates = [*kept, *_list_rates(runs)]
+    own = {run.bandwidth for run in runs}
+    # Bandwidths that the user chose on another network must not be outnumbered by added ones.
+    is_retimed = any(one.bandwidth not in own for run in runs for one in run.retimed)
+    imported_rates = rates if is_retimed else [*rates, *DEFAULT_BANDWIDTHS]
+    runs = [_add_bandwidths(run, imported_rates, simulator) if run.imported else run for run in runs]
+    comparison = compare_runs(runs, target, by)
+    # Without a common bandwidth, each run's own may be deliberate, and the conclusion says that they differ.
+    rates = [*kept, *_list_rates(comparison.shown_runs)] if comparison.timings.common else []
+    if {*rates} - {*comparison.timings.common}:
+        shown = {part.path for run in comparison.shown_runs for part in run.budgets or [run]}
+        runs = [_add_bandwidths(run, rates, simulator) if run.path in shown else run for run in runs]
+        comparison = compare_runs(runs, target, by)
+    return replace(comparison, alignment=alignment)
+
+
+def _list_rates(runs: Sequence[Run]) -> list[float]:
+    return [*{rate for run in runs for rate in list_bandwidths(run)}]
+
+
+def _add_bandwidths(run: Run, rates: Sequence[float], simulator: RunSimulator) -> Run:
+    if run.bandwidth is None or {*rates} <= {*list_bandwidths(run)}:
+        return run
+    # The report says why a run cannot be simulated, next to its utilization.
+    with suppress(InputError):
+        settings = simulator.read_settings(run)
+        # No step stands for another if the rates vary over time, and an imported run may have millions.
+        is_costly = run.imported and settings.network.network(settings.workers).varies
+        if not is_costly and depends_on_bandwidth(settings.network, settings.workers, (1e3, 1e15)):
+            return simulator.add_bandwidths(run, rates)
+    return run
+
+
+def align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list[Run], str]:
+    """Time all passes on a GPU at the former default MFU if some runs have it, and return a sentence that says so.
+
+    The reverse is impossible, because the recordings of releases with that default do not list their operators.
+    """
+    settings = {run: flatten_assumptions(run) for run in runs}
+    devices = {one.get("compute.device") for one in settings.values() if one.get("compute.mfu") == DEFAULT_MFU}
+    estimated = [
+        run
+        for run, one in settings.items()
+        if one.get("compute.device") in devices and "compute.software" in one and "compute.scale" not in one
+    ]
+    if not estimated or "compute.software" in find_subjects(runs):
+        return [*runs], ""
+    changes = {"compute.mfu": DEFAULT_MFU}
+    aligned = {}
+    try:
+        for run in estimated:
+            scenario = {**run.scenario, "compute": {**run.scenario["compute"], "software": None}}
+            steps = simulator.simulate(run, changes)
+            retimed = replace(run, scenario=scenario, steps=steps, retimed=(), changes={**run.changes, **changes})
+            aligned[run] = simulator.add_bandwidths(retimed, [*list_bandwidths(run)])
+    except InputError:  # the conclusion then says that the runs differ
+        return [*runs], ""
+    who = join_labels((run.label for run in aligned), limit=3)
+    verb = "is" if len(aligned) == 1 else "are"
+    sentence = f"{who} {verb} retimed at compute.mfu={DEFAULT_MFU} instead of by compute.software, like the other runs."
+    return [aligned.get(run, run) for run in runs], sentence
+
+
+def _describe_requested(comparison: Comparison, other: Comparison) -> Alternative:
+    """Return another point of the requested grid as an alternative to ``comparison``."""
+    changes: Mapping[str, Any] = list_changes(comparison.runs[0].conditions, other.runs[0].conditions)
+    changes = {key: value for key, value in changes.items() if key != "network.bandwidth" and value is not None}
+    name = f"with {', '.join(format_changes(changes)) or 'the other requested settings'}"
+    if [*other.first_runs] != [*comparison.first_runs] or other.timings.common != comparison.timings.common:
+        return Alternative(name, changes, None, "it has other methods or bandwidths")
+    return Alternative(name, changes, other)
+
+
+def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool) -> Comparison:
     """Plan the synchronous methods that cross the slow links on one site, or note why that is impossible."""
     if not comparison.target.exists or len(comparison.shown) * len(comparison.timings.common) < 2:
         return comparison
@@ -76,15 +216,16 @@ def _add_one_site(comparison: Comparison, trusted: bool) -> Comparison:
         if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
             continue
         try:
+            settings = override(simulator.read_settings(run), {"network.bandwidth": comparison.timings.common[-1]})
             if run.launched:
-                if times := simulate_one_site(run, _apply_conditions(read_timing_config(run.path), comparison)):
+                if times := simulate_one_site(run, settings):
                     alone[label] = times
                 continue
             if run.summary.get("unequal_batches"):
                 raise InputError("a plan does not know the shapes of its batches")
             if run.saved["workload"].get("model") and not trusted:
                 raise InputError("reports load no model's code or files")
-            scenario = _apply_conditions(Scenario.from_dict(run.saved), comparison)
+            scenario = override(Scenario.from_dict(run.saved), {key: getattr(settings, key) for key in TIMING_SECTIONS})
             if is_exact(scenario):
                 alone[label] = plan_one_site(scenario)
         except SimdistError as error:
@@ -99,137 +240,3 @@ def _can_leave_sites(run: Run) -> bool:
     is_planned = run.finished and not run.scenario_edited and (run.path / "program.json").is_file()
     is_spread = any(settings.get(key, 1) != 1 for key in ("mesh.replicas", "mesh.stages"))
     return is_planned and is_spread and not settings.get("workload.partition.name")
-
-
-def _check_window(comparison: Comparison) -> list[str]:
-    """Return a note if the TCP window, which long links have by default, limits an imported run at any bandwidth."""
-    limited = []
-    for label, run in comparison.first_runs.items():
-        if not (run.imported and comparison.timings.common):
-            continue
-        steps = comparison.timings.steps[run][comparison.timings.common[-1]]
-        if steps["simulated_seconds"][-1] > BOTTLENECK_FACTOR * steps["compute_seconds"].sum():
-            with suppress(InputError), reject_time_overflow(run.path):
-                fastest = _apply_conditions(read_timing_config(run.path), comparison)
-                seconds = read_repeated_steps(run.path, fastest, run.summary).estimate_step_seconds
-                if seconds(fastest) > BOTTLENECK_FACTOR * seconds(
-                    override(fastest, {"network.window": UNLIMITED_WINDOW})
-                ):
-                    limited.append(label)
-    note = (
-        f"At the highest bandwidth, the TCP window limits {join_labels(limited)}. For tuned connections, plan again "
-        "with --set network.window=1GB."
-    )
-    return [note] if limited else []
-
-
-def _apply_conditions(settings: S, comparison: Comparison) -> S:
-    """Return a run's settings with the network and devices of the comparison, at its highest bandwidth."""
-    timings = comparison.timings
-    return override(settings, {**(timings.conditions or {}), "network.bandwidth": timings.common[-1]})
-
-
-def _add_bandwidths(runs: Sequence[Run]) -> list[Run]:
-    own = {rate for run in runs if (rate := get_bandwidth(run.conditions))}
-    retimed = {one.bandwidth for run in runs for one in _list_own_retimings(run)}
-    # Bandwidths that the user chose on another network must not be outnumbered by added ones.
-    chosen = any(one.bandwidth not in own for run in runs for one in run.retimed)
-    rates = own | (retimed if chosen else {*DEFAULT_BANDWIDTHS})
-    return [_retime(run, rates) if run.imported else run for run in runs]
-
-
-def _list_own_retimings(run: Run) -> list[Retiming]:
-    """Return the retimings that differ from the run only in bandwidth."""
-    key = key_without_bandwidth(run.conditions)
-    return [one for one in run.retimed if key_without_bandwidth(one.conditions) == key]
-
-
-def _retime(run: Run, rates: Collection[float]) -> Run:
-    known = {get_bandwidth(run.conditions), *(one.bandwidth for one in _list_own_retimings(run))}
-    missing = [rate for rate in rates if rate not in known]
-    added = []
-    if None in known or not missing:
-        return run
-    # The report says why a run cannot be simulated, next to its utilization.
-    with suppress(InputError), reject_time_overflow(run.path):
-        saved = read_timing_config(run.path)
-        if saved.network.network(saved.workers).varies or not depends_on_bandwidth(
-            saved.network, saved.workers, (1e3, 1e15)
-        ):
-            return run
-        steps = read_repeated_steps(run.path, saved, run.summary)
-        for rate in missing:
-            columns, sample = steps.simulate_times(override(saved, {"network.bandwidth": rate}))
-            conditions = {**run.conditions, "network": {**run.conditions["network"], "bandwidth": rate}}
-            added.append(Retiming(run.path, rate, conditions, {**run.steps, **columns}, estimated_from_steps=sample))
-    return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
-
-
-def refine_crossovers(comparison: Comparison) -> Timings:
-    """Return the comparison's timings, with probes that determine its crossovers to two digits where possible."""
-    failed: set[str] = set()
-    for _ in range(MAX_PROBES):
-        probe = next(((rate, labels) for rate, labels in _list_probes(comparison) if not labels & failed), None)
-        if probe is None:
-            break
-        rate, labels = probe
-        probes = dict(comparison.timings.probes)
-        for method in (method for method in comparison.shown if method.label in labels):
-            try:
-                retimed = _retime_method(method, comparison.timings, rate)
-            except InputError:  # the conclusion then gives the crossover's bounds
-                failed.add(method.label)
-                continue
-            probes |= {run: {**probes.get(run, {}), rate: steps} for run, steps in retimed.items()}
-        comparison = replace(comparison, timings=replace(comparison.timings, probes=probes))
-    return comparison.timings
-
-
-def _list_probes(comparison: Comparison) -> Iterator[tuple[float, set[str]]]:
-    """Yield bandwidths in doubt with the methods to retime there, the most important first."""
-    ranges = find_fastest_ranges(comparison)
-    if not ranges:
-        return
-    for some in (ranges, find_fastest_ranges(comparison, with_one_site=False)):
-        for below, above in pairwise(some):
-            if above.start and not above.start.is_precise:
-                yield (above.start.low * above.start.high) ** 0.5, {*below.labels, *above.labels}
-    curves = collect_time_curves(comparison)
-    for fastest in ranges:
-        rates = np.geomspace(fastest.low, fastest.high, 50)
-        best = interpolate_seconds(curves[fastest.labels[0]], rates)
-        for label in (label for label in comparison.time_curves if label not in fastest.labels):
-            ratios = bound_seconds_below(curves[label], rates) / best
-            if _HIDDEN_LEAD * ratios.min() < 1:
-                yield float(rates[ratios.argmin()]), {label, *fastest.labels}
-
-
-def _retime_method(method: Method, timings: Timings, rate: float) -> dict[Run, StepColumns]:
-    """Return each seed's columns at a bandwidth. Seeds with equal times at all other bandwidths share a simulation."""
-    simulated: dict[bytes, Column] = {}
-    retimed: dict[Run, StepColumns] = {}
-    for run in method.runs:
-        key = b"".join(timings.steps[run][known]["simulated_seconds"].tobytes() for known in timings.common)
-        if key not in simulated:
-            simulated[key] = _simulate_seconds(run, timings, rate)
-        retimed[run] = {**run.steps, "simulated_seconds": simulated[key]}
-    return retimed
-
-
-def _simulate_seconds(run: Run, timings: Timings, rate: float) -> Column:
-    """Return a run's cumulative seconds at a bandwidth: [steps]. Raise InputError if it cannot be retimed here."""
-    if run.budgets or not run.finished:
-        raise InputError(f"{run.label} is not one finished recording")
-    # The stored times of each run may be those of its own network, or of one that it was retimed on.
-    stored = timings.steps[run][timings.common[0]]
-    conditions = next((one.conditions for one in run.retimed if one.steps is stored), run.conditions)
-    with reject_time_overflow(run.path):
-        settings = override(read_timing_config(run.path), {**conditions, "network.bandwidth": rate})
-        steps = read_repeated_steps(run.path, settings, run.summary)
-        log = steps.recording.stored
-        if isinstance(log, EventLog) and sum(map(len, log.wave_indices)) > MAX_WAVES:
-            raise InputError(f"{run.label} has more than {MAX_WAVES} waves")
-        seconds = steps.simulate_times(settings)[0]["simulated_seconds"]
-    if len(seconds) != len(stored["simulated_seconds"]):
-        raise InputError(f"the recording of {run.label} does not match its steps")
-    return seconds

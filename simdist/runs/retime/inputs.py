@@ -18,12 +18,14 @@ from simdist.files.entry_points import is_entry_point_for
 from simdist.registry import to_absolute_import_path
 from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.repetition import get_repetition
+from simdist.results.io.run_reader import Run
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_yaml
 from simdist.results.launched_scripts import is_launched
 from simdist.runs.replay.core import open_recording
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
+from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.scenario.validation_errors import validate_settings
 
@@ -53,6 +55,15 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
     for key, values in (given or {}).items():
         _drop_replaced_section(sections, key, values)
     return validate_settings(Conditions, sections, str(file))
+
+
+def read_shown_config(run: Run, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
+    """Return :func:`read_timing_config` of a run that a report may show under other settings than its own."""
+    settings = read_timing_config(run.path, given)
+    if run.retimed_folder is not None:
+        data = upgrade_stored_scenario({**run.saved, **read_yaml(run.retimed_folder / "network.yaml")})
+        settings = override(settings, {key: data[key] for key in TIMING_SECTIONS if key in data})
+    return override(settings, run.changes)
 
 
 def was_launched(run: Path) -> bool:

@@ -48,6 +48,10 @@ class RepeatedSteps:
         """Return the time columns of all steps, and the number of steps that they are estimated from, if not exact."""
         return self._extend_times(conditions, self._build_simulator(conditions))
 
+    def simulate_ends(self, conditions: HasTimingConfig) -> Column:
+        """Return the cumulative seconds at the end of each step: [steps]."""
+        return self.simulate_times(conditions)[0]["simulated_seconds"]
+
     def estimate_step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean seconds per step from the recorded steps alone, for searches over many networks."""
         replayed = replay(self.recording, conditions, shortcuts=True, shared=self._cache.get(conditions))

@@ -15,7 +15,7 @@ from simdist.files.yaml_io import dump_yaml
 from simdist.results.io.atomic import atomic_folder
 from simdist.results.io.output_folder import unwritable_error
 from simdist.results.io.recorder import write_json
-from simdist.results.io.run_reader import Run, find_runs, get_bandwidth
+from simdist.results.io.run_reader import Run, find_runs
 from simdist.results.io.schemas import hash_scenario, read_yaml
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.site_options import SiteOptions
@@ -56,8 +56,6 @@ def prepare_report_runs(
         for run in find_runs(paths) if retime else ():
             if _can_retime(run):
                 notes += retime_run(run.path, retime).notes
-            if get_bandwidth(run.conditions) is None:
-                notes.append("Reports omit retimings of links with individual rates; `simdist retime` prints them")
     for note in dict.fromkeys(notes):
         log(note)
     return list(paths)

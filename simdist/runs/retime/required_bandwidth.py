@@ -31,7 +31,7 @@ from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
-from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_timing_config, reject_time_overflow
+from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_shown_config, reject_time_overflow
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.timing_builders import build_compute, build_step_simulator
 from simdist.scenario.link_rates import UNLIMITED_SPEED, depends_on_bandwidth, find_limiting_settings
@@ -83,7 +83,7 @@ def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None 
         for run in runs:
             try:
                 with reject_time_overflow(run.path):
-                    scenario = override(read_timing_config(run.path, given), changes)
+                    scenario = override(read_shown_config(run, given), changes)
                     check_overlap_source(scenario.overlap, run.launched)
                     program = read_recording(run.path, scenario)
                     checkpointed = run.scenario.get("activation_checkpointing") == "full"

@@ -10,9 +10,7 @@ from simdist.commands.report_command import report_command
 from simdist.errors import InputError
 from simdist.results.compare.best_method import build_target_map, find_one_site_region
 from simdist.results.compare.comparison import compare
-from simdist.results.compare.fastest_ranges import find_fastest_ranges
 from simdist.results.compare.interpolation import bound_seconds_below, interpolate_seconds
-from simdist.results.compare.missed_targets import compare_at_shared_loss
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.figures.comparison import FIGURE_BUILDERS
 from simdist.results.figures.style import assign_styles, line_styles
@@ -65,7 +63,7 @@ def test_two_bandwidths_without_a_recording_give_one_digit_and_bounds(write_run,
     write_run("a", retimed=[1e10])
     write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=[1e10])
     comparison = compare([tmp_path])
-    crossover = find_fastest_ranges(comparison)[0].end
+    crossover = comparison.ranges[0].end
     assert 1e8 < crossover.low < 7.2e8 < crossover.high < 1e10
     assert "about 700 Mbit/s is between" in state_conclusion(comparison)
 
@@ -85,6 +83,7 @@ def test_a_range_is_qualified_by_the_seeds(write_run, tmp_path, rates, ending):
 def test_a_near_miss_is_shown_but_exported_as_never(write_run, tmp_path, floor, headline, detail):
     write_run("a")
     write_run("b", optimizer="dion", floor=floor)
+    write_run("c", optimizer="muon")
     comparison = compare([tmp_path])
     [times] = [table for table in build_tables(comparison) if table.name == "times"]
     for table, text in ((build_headline_table(comparison), headline), (times, detail)):
@@ -102,14 +101,14 @@ def test_a_near_miss_is_shown_but_exported_as_never(write_run, tmp_path, floor, 
         ([{"floor": 1.2}], 1.1, None),
     ],
 )
-def test_a_shared_loss_is_added_if_the_default_compares_too_few(write_run, tmp_path, others, target, loss):
+def test_a_shared_loss_is_the_target_if_the_default_compares_too_few(write_run, tmp_path, others, target, loss):
     for name, options in zip("abcd", [{}, *others], strict=False):
         write_run(name, optimizer=name, retimed=RATES, **options)
     comparison = compare([tmp_path], target)
-    shared = compare_at_shared_loss(comparison)
-    assert (shared and shared.target.loss) == loss
     data = build_report_data(comparison)
-    assert data["target"]["loss"] == pytest.approx(target or 1.073, abs=1e-3)
+    assert data["target"]["loss"] == pytest.approx(loss or target or 1.073, abs=1e-3)
+    assert data["target"].get("baseline_loss") == (loss and pytest.approx(1.073, abs=1e-3))
+    assert data.get("shared_times", data["times"]) == data["times"]
     assert ("shared_times" in data) == (f"Fastest to validation loss {loss}" in data["conclusion"]) == bool(loss)
 
 

@@ -87,8 +87,6 @@ def test_only_retimings_that_differ_in_bandwidth_alone_are_compared(write_run, t
         (run / "retimed" / "bandwidth=1e+09" / "network.yaml").write_text(saved)
     timed = collect_timings(find_runs([tmp_path]))
     assert timed.common == (1e7, 1e8)
-    assert timed.conditions is not None
-    assert timed.conditions["network"]["latency"] == 0.001
 
 
 def test_retimings_under_another_overlap_are_not_mixed_in(write_run) -> None:

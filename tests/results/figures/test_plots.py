@@ -54,7 +54,7 @@ def lines(axes, labels=("AdamW", "Dion")) -> list:
 def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
     omitted = {name: drawn.applicable for name, drawn in figures.items() if drawn.figure is None}
     assert omitted == dict.fromkeys(
-        ("shared_time_vs_bandwidth", "nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"),
+        ("nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"),
         False,
     )
 
@@ -208,10 +208,10 @@ def test_drift_is_the_mean_over_matrices(figures) -> None:
 
 @pytest.mark.slow
 def test_files_are_the_same_bytes_each_time(figures, write_run, tmp_path: Path) -> None:
-    again = drawn_from(tmp_path)
+    comparison = compare([tmp_path])
     for name in ("best_method", "time_split"):
         first = save_figure(figures[name].figure, tmp_path / "one" / name)
-        second = save_figure(again[name].figure, tmp_path / "two" / name)
+        second = save_figure(FIGURE_BUILDERS[name](comparison).figure, tmp_path / "two" / name)
         assert [path.read_bytes() for path in first] == [path.read_bytes() for path in second]
         assert b"dc:date" not in first[1].read_bytes()
 
@@ -222,7 +222,6 @@ def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, t
     reasons = {name: drawn.reason for name, drawn in figures.items() if drawn.figure is None}
     assert set(reasons) == {
         "speedup_vs_bandwidth",
-        "shared_time_vs_bandwidth",
         *("time_vs_bandwidth", "best_method", "best_by_workers", "pareto", "nu_vs_steps", "drift_vs_steps"),
         *("nu_vs_rank", "loss_by_rank", "data_shards", "replica_drift"),
     }

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from simdist.results.compare.fastest_ranges import find_fastest_ranges
 from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.target_stops import choose_target_stops
@@ -97,7 +96,7 @@ def check_targets(page, comparison):
         assert page.inner_text("#conclusion").split() == state_conclusion(expected).split()
         shapes = page.locator("#race .drawn").evaluate("chart => chart.layout.shapes")
         shaded = [(one["x0"], one["x1"]) for one in shapes if one.get("name") == "range"]
-        assert shaded == [(one.low, one.high) for one in find_fastest_ranges(expected)]
+        assert shaded == [(one.low, one.high) for one in expected.ranges]
         table = build_headline_table(expected)
         assert page.locator("#headline td").all_inner_texts() == [text for row in table.texts for text in row]
         assert ("not reached" in page.text_content("#race")) == (loss < 1.3)

@@ -66,6 +66,7 @@ def test_experiment_lists_the_values_that_vary(write_run, tmp_path):
         "Mesh": "2 replicas × 4 shards (HSDP)",
         "Device": "simulated A100 at 40% MFU",
         "Network": "star, 10 Mbit/s to 10 Gbit/s, latency 2ms",
+        "Overlap": "none",
         "Rank": "4 or 8",
     }
 

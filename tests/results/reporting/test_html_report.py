@@ -121,7 +121,7 @@ def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
             write_run(f"{label[0]}{seed}", sent=sent, rate=rate, retimed=RATES, settings=settings)
     report_command([tmp_path], tmp_path / "out", latex=True)
     printed = capsys.readouterr().out
-    assert printed.startswith("% \\usepackage{booktabs}\n% others: --table winners,baseline,")
+    assert printed.startswith("% \\usepackage{booktabs}\n% others: --table winners,assumptions,baseline,")
     assert printed.count(r"\begin{table}") == 1
     rows = [line.rstrip(" \\").split(" & ") for line in printed.split("\\midrule\n")[1].split("\n")[:2]]
     assert {row[0]: row[2] for row in rows} == {"fp32": "32", r"a \& b": "3.2"}  # MB, 8 workers

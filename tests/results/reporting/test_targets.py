@@ -54,7 +54,9 @@ def test_every_stop_equals_a_comparison_at_that_target(write_run, tmp_path, case
     fixed, winners = {*comparison.cautions} - {*comparison.target_cautions}, set()
     for stop, data in zip(stops, build_target_data(stops)["stops"], strict=True):
         target = parse_target(prefix + data["text"], comparison.shown_runs)
-        fresh = comparison if stop.target == comparison.target else replace(comparison, target=target)
+        fresh = (
+            comparison if stop.target == comparison.target else replace(comparison, target=target, baseline_target=None)
+        )
         assert state_conclusion(stop) == state_conclusion(fresh)
         assert build_headline_table(stop).csv() == build_headline_table(fresh).csv()
         assert fixed | {*stop.target_cautions} == {*fresh.cautions}

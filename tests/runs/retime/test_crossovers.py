@@ -5,7 +5,6 @@ from itertools import pairwise
 import pytest
 
 import simdist
-from simdist.results.compare.fastest_ranges import find_fastest_ranges
 from simdist.results.compare.loss_metrics import time_to_loss
 from simdist.runs.retime.comparison import build_comparison
 from tests.schedules.test_invariants import DECODER, configure
@@ -38,7 +37,7 @@ def test_the_fastest_changes_within_three_percent_of_each_crossover(tmp_path, sc
         [retimed] = runs[label].retime(bandwidth=rate)
         return time_to_loss(retimed.record.steps, 100.0, comparison.target.kind)
 
-    ranges = find_fastest_ranges(comparison)
+    ranges = comparison.ranges
     assert len(ranges) > 1
     for below, above in pairwise(ranges):
         assert below.end.is_precise

@@ -1,7 +1,7 @@
 // The report's controls. They select among results that Python computed (explorer_data.py), and rank nothing.
 
 const find = id => document.getElementById(id);
-const data = JSON.parse(find("data").textContent), { origin, quantity } = find("data").dataset;
+const data = JSON.parse(find("data").textContent), { origin, quantity, stated } = find("data").dataset;
 
 function make(name, attributes = {}, ...children) {
   const made = document.createElement(name);
@@ -39,7 +39,7 @@ addEventListener("click", ({ target }) => {
   else if (file) download(file, url ?? (file.endsWith(".svg") ? image.src : rasterize(image)));
 });
 
-// --- target and bandwidth --------------------------------------------------------------------------------------------
+// --- target, bandwidth and assumptions -------------------------------------------------------------------------------
 
 // adds a slider over `texts` if there is a choice, and returns its input
 function addSlider(words, texts, value) {
@@ -49,23 +49,43 @@ function addSlider(words, texts, value) {
   return input;
 }
 
-// calls `draw` now, and whenever a slider moves
+// the note above a chart, which stays with it when it is downloaded
+const describeSource = alternative => [origin, alternative?.name].filter(Boolean).join("; ");
+
+// calls `draw` now, and whenever a control changes
 function follow(draw) {
   find("sliders").addEventListener("input", draw);
   draw();
 }
 
-function showTargets(targets, target, bandwidth) {
+// adds the choice of assumptions if there is one, and returns a function that gives the selected alternative, if any
+function addAssumptions(target) {
+  const label = choice("Assumptions", [stated, ...data.alternatives.map(each => each.name)]), select = label.lastChild;
+  label.className = "select";
+  // The alternatives are simulated for the report's own target.
+  if (target) {
+    select.oninput = () => { target.value = data.targets.start; target.oninput(); };
+    target.addEventListener("input", () => { select.value = 0; });
+  }
+  if (data.alternatives.length) find("sliders").append(label);
+  follow(() => {
+    const [kind, at] = +select.value ? ["alternative", select.value - 1] : ["stop", target?.value ?? 0];
+    const [conclusion, results] = document.querySelectorAll(`template.${kind}`)[at].content.cloneNode(true).children;
+    find("conclusion").replaceChildren(conclusion);
+    find("results").replaceChildren(results);
+  });
+  return () => data.alternatives[select.value - 1];
+}
+
+function showTargets(targets, target, bandwidth, getAlternative) {
+  const getStop = () => getAlternative()?.stop ?? targets.stops[target.value];
   const reset = make("button", { onclick() {
     target.value = targets.start;
     target.dispatchEvent(new Event("input", { bubbles: true }));
   } }, "Reset");
   target.parentNode?.after(reset);
   follow(() => {
-    const template = document.querySelectorAll("template")[target.value], [who, rest] = targets.stops[target.value].winners[bandwidth.value];
-    const [conclusion, results] = template.content.cloneNode(true).children;
-    find("conclusion").replaceChildren(conclusion);
-    find("results").replaceChildren(results);
+    const [who, rest] = getStop().winners[bandwidth.value];
     find("winner").replaceChildren(make("b", {}, who), ` ${rest}`);
     reset.disabled = +target.value === targets.start;
   });
@@ -79,15 +99,15 @@ function showTargets(targets, target, bandwidth) {
   addEventListener("resize", draw);  // which labels fit depends on the width
 
   function draw() {
-    const stop = targets.stops[target.value], baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
+    const stop = getStop(), baseline = stop.lines.find(line => line.name === targets.baseline && !line.miss);
     speedup.hidden = !baseline || stop.lines.length < 2;
     const reference = !speedup.hidden && speedup.firstChild.checked ? baseline : null;
     title.textContent = `${reference ? "Speedup" : "Time"} to ${stop.goal}`;
-    plotTimes(chart, targets, stop, +bandwidth.value, reference, origin);
+    plotTimes(chart, targets, stop, +bandwidth.value, reference, describeSource(getAlternative()));
   }
 }
 
-function showCurves(box, curves, target, bandwidth) {
+function showCurves(box, curves, target, bandwidth, getAlternative) {
   const { lines, networks } = curves;
   if (!lines.some(line => line.loss.length)) return box.remove();
   const timed = lines.every(line => line.seconds.every(values => values.at(-1) !== 0));
@@ -109,7 +129,8 @@ function showCurves(box, curves, target, bandwidth) {
     const over = axes[pick.lastChild.value], [logX, logY, whole] = ticks.map(label => label.firstChild.checked);
     const network = over.units === SECONDS ? networks[bandwidth.value] : "";
     const view = [over.words, network, logX, logY, whole].join();  // the zoom is kept until this changes
-    plotCurves(chart, curves, { over, network, logX, logY, whole, view, target: data.targets?.stops[target.value].loss ?? curves.target }, origin);
+    const alternative = getAlternative(), loss = data.targets?.stops[target.value].loss ?? curves.target;
+    plotCurves(chart, alternative?.curves ?? curves, { over, network, logX, logY, whole, view, target: loss }, describeSource(alternative));
   }
 }
 
@@ -191,10 +212,9 @@ document.querySelectorAll("details .wide:has(tbody tr:nth-child(9))").forEach(wi
 const packed = atob(find("plotly").textContent), archive = new Uint8Array(packed.length).map((_, at) => packed.charCodeAt(at));
 document.head.append(make("script", {}, await new Response(new Blob([archive]).stream().pipeThrough(new DecompressionStream("gzip"))).text()));
 document.documentElement.classList.add("live");
-if (data.curves) {
-  const target = data.targets && addSlider(`Target ${quantity}`, data.targets.stops.map(stop => stop.text), data.targets.start);
-  const bandwidth = addSlider("Bandwidth", data.curves.networks, 0);
-  if (target) showTargets(data.targets, target, bandwidth);
-  showCurves(find("curves"), data.curves, target, bandwidth);
-}
+const target = data.curves && data.targets && addSlider(`Target ${quantity}`, data.targets.stops.map(stop => stop.text), data.targets.start);
+const bandwidth = data.curves && addSlider("Bandwidth", data.curves.networks, 0);
+const getAlternative = addAssumptions(target);
+if (target) showTargets(data.targets, target, bandwidth, getAlternative);
+if (data.curves) showCurves(find("curves"), data.curves, target, bandwidth, getAlternative);
 showStepBreakdown(find("inside"));

@@ -1,0 +1,110 @@
+"""The winners of a comparison, and whether they hold under its alternative assumptions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from simdist.results.compare.comparison import Alternative, Comparison
+from simdist.results.compare.fastest_ranges import FastestRange
+from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
+from simdist.results.summary_tables.base import TIE_TOLERANCE
+
+#: Crossovers that move by less than this factor count as unchanged.
+_MIN_SHIFT = 1.05
+
+
+def count_choices(comparison: Comparison) -> int:
+    """Return how many methods, and one site alone, compete for the shortest time."""
+    if not comparison.has_simulated_time:
+        return 0
+    if comparison.lacks_losses:
+        return len(comparison.shown)
+    return len(comparison.reaching) + bool(comparison.one_site) if comparison.target.exists else 0
+
+
+def find_leaders(comparison: Comparison, at: int) -> list[str]:
+    """Return the methods that tie for the shortest time on ``comparison.timed_networks[at]``, without one site alone.
+
+    The time is that to the target or, for runs without losses, that of a step.
+    """
+    logs: Mapping[str, float]
+    if comparison.lacks_losses:
+        steps = comparison.step_seconds[comparison.timed_networks[at][0]]
+        logs = {label: math.log(seconds) if seconds else -math.inf for label, seconds in steps.items()}
+    else:
+        logs = {label: comparison.mean_log_times[label][at] for label in comparison.reaching}
+    best = min(logs.values(), default=math.inf)
+    return [label for label, log in logs.items() if log == best or log - best < TIE_TOLERANCE]
+
+
+def list_winners(comparison: Comparison) -> list[FastestRange]:
+    """Return the comparison's ranges or, if it has none, the winners from one simulated bandwidth to another.
+
+    The limits are NaN if no bandwidth is common to the runs.
+    """
+    if comparison.ranges or not count_choices(comparison):
+        return comparison.ranges
+    alone = comparison.one_site
+    winners: list[FastestRange] = []
+    for at, rate in enumerate(comparison.timings.common or [math.nan]):
+        leaders = find_leaders(comparison, at)
+        current = FastestRange(rate, rate, tuple(leaders), False)
+        if alone and math.log(alone.seconds) <= min(comparison.mean_log_times[one][at] for one in leaders):
+            current = FastestRange(rate, rate, (alone.label,), True)
+        if winners and winners[-1].labels == current.labels:
+            current = replace(winners.pop(), high=rate)
+        winners.append(current)
+    return winners
+
+
+def name_winner(comparison: Comparison, fastest: FastestRange) -> str:
+    """Return what is fastest in a range as part of a sentence."""
+    if fastest.is_one_site and comparison.one_site:
+        return f"{quote_label(comparison.one_site.method)} on one site alone"
+    return join_labels(fastest.labels, "or", 3)
+
+
+def winners_hold(comparison: Comparison, other: Comparison) -> bool:
+    """Return whether ``other`` has the same winners in the same order. A winner that ties with another still holds."""
+    stated = list_winners(comparison)
+    varied = list_winners(other)
+    pairs = zip(stated, varied, strict=False)
+    return len(stated) == len(varied) and all({*before.labels} & {*after.labels} for before, after in pairs)
+
+
+def describe_alternatives(comparison: Comparison) -> str:
+    """Return which assumptions overturn the winners and which do not; empty if none was tried."""
+    overturning = []
+    holding = {}
+    for alternative in comparison.alternatives:
+        if (other := alternative.comparison) is None:
+            continue
+        if winners_hold(comparison, other):
+            holding[alternative.name] = _measure_shift(comparison.ranges, other.ranges)
+        else:
+            names = [name_winner(other, fastest) for fastest in list_winners(other)]
+            overturning.append(f"{alternative.name} ({'only ' * (len(names) == 1)}{', then '.join(names)})")
+    is_single = len(list_winners(comparison)) == 1
+    subject = "The winner" if is_single else "The winners"
+    sentences = []
+    if overturning:
+        sentences.append(f"{subject} change{'s' * is_single} {join_words(overturning)}.")
+        subject = "It" if is_single else "They"
+    if holding:
+        shift = max(holding.values())
+        moved = f"; crossovers move by up to {shift:.2g}×" if shift >= _MIN_SHIFT else ""
+        sentences.append(f"{subject} hold{'s' * is_single} {join_words([*holding])}{moved}.")
+    return " ".join([*sentences, *_describe_untested(comparison.alternatives)])
+
+
+def _measure_shift(stated: Sequence[FastestRange], varied: Sequence[FastestRange]) -> float:
+    """Return the largest factor by which a crossover moves in either direction."""
+    ratios = [after.high / before.high for before, after in zip(stated, varied, strict=True)]
+    return max([1.0, *ratios, *(1 / ratio for ratio in ratios)])
+
+
+def _describe_untested(alternatives: Sequence[Alternative]) -> list[str]:
+    obstacles = {one.name: one.obstacle for one in alternatives if one.comparison is None}
+    return [f"Not tested {join_words(names)}, because {why}." for why, names in group_by_reason(obstacles).items()]

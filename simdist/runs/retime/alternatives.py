@@ -1,0 +1,144 @@
+"""The other timing assumptions under which a report tests its conclusion."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from simdist.errors import InputError
+from simdist.results.compare.assumptions import find_subjects
+from simdist.results.compare.comparison import Alternative, Comparison
+from simdist.results.compare.labels import quote_label
+from simdist.results.compare.methods import Method
+from simdist.results.compare.timings import Timings
+from simdist.results.io.run_reader import Run, StepColumns
+from simdist.runs.retime.crossovers import refine_crossovers
+from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+from simdist.timing.compute.uncertainty import find_compute_range
+from simdist.timing.overlap import NoOverlap
+from simdist.units import format_time
+
+#: One-way latency in seconds of a long-distance link, such as one across a continent.
+LONG_LATENCY = 0.03
+#: A network whose longest route takes at least this many seconds already is a long-distance one.
+_LONG_ALREADY = 0.01
+
+
+class _Variation(NamedTuple):
+    """One changed assumption.
+
+    Attributes:
+        name: see :class:`simdist.results.compare.comparison.Alternative`.
+        key: the setting that changes.
+        choose: returns its value for the settings of a run, given whether that is a launched script. None keeps it.
+    """
+
+    name: str
+    key: str
+    choose: Callable[[Conditions, bool], Any]
+
+    def build_changes(self, settings: Conditions, launched: bool) -> dict[str, Any]:
+        value = self.choose(settings, launched)
+        return {} if value is None else {self.key: value}
+
+
+def list_alternatives(comparison: Comparison, simulator: RunSimulator) -> list[Alternative]:
+    """Return the comparison with and without overlap, at both ends of the compute range and at a long latency.
+
+    An assumption is left out if the runs already have it, or if it is what they compare.
+    """
+    settings = {}
+    for method in comparison.shown:
+        try:
+            for run in method.runs:
+                simulator.read_recording(run)
+                settings[run] = simulator.read_settings(run)
+        except InputError as error:
+            if comparison.lacks_losses or method.label in comparison.reaching:
+                return [Alternative("under other assumptions", {}, None, _explain(method, error))]
+            # A method that misses the target wins under no assumption.
+            comparison = replace(comparison, shown=[other for other in comparison.shown if other is not method])
+    subjects = find_subjects(comparison.shown_runs)
+    alternatives = []
+    for variation in _list_variations([*settings.values()]):
+        changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
+        if variation.key not in subjects and any(changes.values()):
+            alternatives.append(_apply(variation, changes, comparison, simulator))
+    return alternatives
+
+
+def _explain(method: Method, error: InputError) -> str:
+    return f"{quote_label(method.label)} cannot be retimed: {str(error).partition(';')[0]}"
+
+
+def _list_variations(settings: list[Conditions]) -> Iterator[_Variation]:
+    is_sharded = any(one.mesh.shards > 1 for one in settings)
+    yield _Variation("with overlap", "overlap.policy", partial(_enable_overlap, "fsdp" if is_sharded else "ddp"))
+    yield _Variation("without overlap", "overlap.policy", _disable_overlap)
+    # A profile holds measured times, which have no range.
+    if ranges := [find_compute_range(one.compute) for one in settings if one.compute.profile is None]:
+        for factor in (min(one.low for one in ranges), max(one.high for one in ranges)):
+            name = f"with {abs(factor - 1):.0%} {'less' if factor < 1 else 'more'} compute time"
+            yield _Variation(name, "compute.scale", partial(_scale_passes, factor))
+    yield _Variation(f"at {1e3 * LONG_LATENCY:g} ms latency", "network.latency", _lengthen_latency)
+
+
+def _enable_overlap(policy: str, settings: Conditions, launched: bool) -> str | None:
+    if not isinstance(settings.overlap, NoOverlap):
+        return None
+    return "streams" if launched else policy
+
+
+def _disable_overlap(settings: Conditions, launched: bool) -> str | None:
+    return None if isinstance(settings.overlap, NoOverlap) else "none"
+
+
+def _scale_passes(factor: float, settings: Conditions, launched: bool) -> float | None:
+    return None if settings.compute.profile else factor * (settings.compute.scale or 1.0)
+
+
+def _lengthen_latency(settings: Conditions, launched: bool) -> str | None:
+    """Return the ``network.latency`` at which the longest route takes :data:`LONG_LATENCY`, to two digits."""
+    own = settings.network.latency
+    current = _measure_latency(settings)
+    # Topologies differ in the number of main links on a route.
+    links = (_measure_latency(override(settings, {"network.latency": own + LONG_LATENCY})) - current) / LONG_LATENCY
+    if current >= _LONG_ALREADY or links < 1e-6:
+        return None
+    return format_time(float(f"{own + (LONG_LATENCY - current) / links:.2g}"))
+
+
+def _measure_latency(settings: Conditions) -> float:
+    """Return the one-way latency of the longest route from the first worker, in seconds."""
+    network = settings.network.network(settings.workers)
+    return max(network.route(0, worker).latency for worker in range(settings.workers))
+
+
+def _apply(
+    variation: _Variation, changes: Mapping[Run, Mapping[str, Any]], comparison: Comparison, simulator: RunSimulator
+) -> Alternative:
+    """Return the comparison with each run's ``changes``."""
+    common = comparison.timings.common
+    steps: dict[Run, dict[float, StepColumns]] = {}
+    own: dict[Run, StepColumns] = {}
+    alone = dict(comparison.alone)
+    for method in comparison.shown:
+        try:
+            for run in method.runs:
+                if common:
+                    steps[run] = simulator.simulate_curve(run, changes[run], common)
+                else:
+                    own[run] = simulator.simulate(run, changes[run])
+            if (times := alone.get(method.label)) and times.simulate:
+                settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
+                alone[method.label] = times._replace(seconds=times.simulate(settings))
+        except InputError as error:
+            return Alternative(variation.name, {}, None, _explain(method, error))
+    varied = replace(comparison, timings=Timings(steps, common, own), alone=alone)
+    first, *others = filter(None, changes.values())
+    is_uniform = all(other == first for other in others)
+    return Alternative(variation.name, first if is_uniform else {}, refine_crossovers(varied, simulator, changes))

@@ -1,0 +1,153 @@
+"""A report tests its conclusion under other assumptions, with the times of a report that is asked for them."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import simdist
+from simdist.results.compare.comparison import Alternative, compare
+from simdist.results.compare.one_site import OneSiteTimes
+from simdist.results.compare.winners import describe_alternatives, list_winners
+from simdist.results.reporting.headline import state_conclusion
+from simdist.results.reporting.html_report import build_report_data
+from simdist.runs.retime.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
+from tests.results import conftest
+from tests.results.reporting.planned_runs import plan_run
+
+write_run = conftest.write_run
+RATES = [1e6, 1e7, 1e8, 1e9, 1e10]
+
+
+def plan_pair(folder, **settings):
+    plan_run(folder, "AdamW", 0.03, **settings)
+    plan_run(folder, "Orth-Dion", 0.025, 0.95, **settings)
+
+
+def list_changes(folder, **options):
+    comparison = build_comparison([folder], with_alternatives=True, **options)
+    return {one.name: dict(one.changes) for one in comparison.alternatives}
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    plan_pair(folder := tmp_path_factory.mktemp("pair"))
+    simdist.retime(folder, bandwidth=RATES)
+    return folder
+
+
+def test_each_alternative_equals_the_report_with_its_settings(pair):
+    stated = build_comparison([pair], with_alternatives=True)
+    assert {one.name: dict(one.changes) for one in stated.alternatives} == {
+        "with overlap": {"overlap.policy": "fsdp"},
+        "with 9% less compute time": {"compute.scale": 0.91},
+        "with 7% more compute time": {"compute.scale": 1.07},
+        "at 30 ms latency": {"network.latency": "30ms"},
+    }
+    for _, changes, varied, _ in stated.alternatives:
+        grid = {"network.bandwidth": RATES, **{key: [value] for key, value in changes.items()}}
+        simdist.retime(pair, grid)
+        expected = build_comparison([pair], retime=grid)
+        assert varied.one_site.seconds == pytest.approx(expected.one_site.seconds)
+        for label, logs in expected.mean_log_times.items():
+            assert varied.mean_log_times[label] == pytest.approx(logs)
+            assert logs != pytest.approx(stated.mean_log_times[label])
+        assert [(one.labels, pytest.approx(one.high)) for one in varied.ranges] == [
+            (one.labels, one.high) for one in expected.ranges
+        ]
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        # A route through a star has two links.
+        (
+            {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}},
+            {
+                "with overlap": {"overlap.policy": "ddp"},
+                "with 30% less compute time": {"compute.scale": 0.7},
+                "with 30% more compute time": {"compute.scale": 1.3},
+                "at 30 ms latency": {"network.latency": "15ms"},
+            },
+        ),
+        (
+            {"overlap.policy": "fsdp", "network.latency": "20ms", "compute.scale": 2},
+            {
+                "without overlap": {"overlap.policy": "none"},
+                "with 9% less compute time": {"compute.scale": 1.82},
+                "with 7% more compute time": {"compute.scale": 2.14},
+            },
+        ),
+    ],
+)
+def test_alternatives_follow_from_the_stated_assumptions(tmp_path, settings, expected):
+    plan_pair(tmp_path, **settings)
+    assert list_changes(tmp_path) == expected
+
+
+def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
+    for policy in ("none", "fsdp"):
+        plan_run(tmp_path / policy, "AdamW", **{"overlap.policy": policy})
+    assert not any("overlap" in name for name in list_changes(tmp_path))
+
+
+@pytest.mark.slow
+def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
+    plan_pair(tmp_path)
+    grid = {"overlap.policy": ["fsdp", "none"]}
+    simdist.retime(tmp_path, grid)
+    comparison = build_comparison([tmp_path], retime=grid, with_alternatives=True)
+    assert not any(run.changes for run in comparison.runs)
+    assert comparison.alternatives[0].name.startswith("with overlap.policy=fsdp")
+    assert sum("overlap" in one.name for one in comparison.alternatives) == 1
+    grid = {"compute.mfu": [(count + 1) / 10 for count in range(MAX_REQUESTED_ALTERNATIVES + 3)]}
+    simdist.retime(tmp_path, grid)
+    conclusion = state_conclusion(build_comparison([tmp_path], retime=grid, with_alternatives=True))
+    assert "with compute.mfu=0.2" in conclusion
+    assert "Not tested with 2 more" in conclusion
+
+
+def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
+    write_run("a", retimed=RATES)
+    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
+    data = build_report_data(build_comparison([tmp_path], with_alternatives=True))
+    assert [(one["winners_hold"], one["fastest"]) for one in data["alternatives"]] == [(None, None)]
+    assert "Not tested" in data["conclusion"]
+    assert "hold" not in data["conclusion"]
+
+
+@pytest.mark.parametrize(
+    ("flop_seconds", "sentence"),
+    [
+        (0.02, "The winners hold with X."),
+        (0.015, "The winners hold with X; crossovers move by up to 2×."),
+        (0.04, "The winners hold with X; crossovers move by up to 3×."),
+        (0.005, "The winners change with X (only Dion)."),
+    ],
+)
+def test_one_line_says_whether_the_winners_hold(write_run, tmp_path, flop_seconds, sentence):
+    """Dion saves 7.2 Mbit per step, and AdamW overtakes it where those take as long as Dion's extra compute."""
+    for folder, seconds in (("stated", 0.02), ("varied", flop_seconds)):
+        write_run(f"{folder}/a", retimed=RATES)
+        write_run(f"{folder}/b", optimizer="dion", sent=1e5, flop_seconds=seconds, retimed=RATES)
+    alternative = Alternative("with X", {}, compare([tmp_path / "varied"]))
+    comparison = replace(compare([tmp_path / "stated"]), alternatives=[alternative])
+    assert describe_alternatives(comparison) == sentence
+    assert build_report_data(comparison)["alternatives"][0]["winners_hold"] == ("hold" in sentence)
+
+
+@pytest.mark.parametrize(("alone", "winner"), [(0.027, "AdamW, one site alone"), (0.029, "Dion")])
+def test_one_bandwidth_has_a_winner_too(write_run, tmp_path, alone, winner):
+    write_run("a")
+    write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02)  # 0.028 s per step
+    comparison = replace(compare([tmp_path]), alone={"AdamW": OneSiteTimes(4, alone * np.arange(1, 201))})
+    assert [(one.low, one.high, one.labels) for one in list_winners(comparison)] == [(1e8, 1e8, (winner,))]
+
+
+def test_runs_on_their_own_bandwidths_have_a_winner_without_limits(write_run, tmp_path):
+    write_run("a")
+    write_run("b", optimizer="dion", bandwidth=1e9)
+    [winner] = list_winners(compare([tmp_path]))
+    assert (winner.labels, math.isnan(winner.low)) == (("Dion",), True)
