@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import unicodedata
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 from simdist.errors import InputError
@@ -80,3 +81,11 @@ def _parse_int(digits: str) -> int:
     if len(digits) > MAX_INTEGER_DIGITS:
         raise ValueError(f"a number of {len(digits):,} digits exceeds the limit of {MAX_INTEGER_DIGITS}")
     return int(digits)
+
+
+def parse_json_cell(value: Any) -> Any:
+    """Return what a string encodes as JSON, which is how tables store lists and objects, or else ``value`` itself."""
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value

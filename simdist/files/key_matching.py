@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 from simdist.units import normalize_characters
+
+#: The keys and list indices that lead to a nested value.
+Location: TypeAlias = tuple[str | int, ...]
 
 _REMARKS = frozenset({"comment", "comments", "description", "note", "notes", "remark", "remarks"})
 
@@ -26,6 +29,22 @@ def find_key(name: str, keys: Collection[Any]) -> str | None:
     folded = normalize_key(name)
     matches = [key for key in keys if normalize_key(key) == folded]
     return matches[0] if len(matches) == 1 else None
+
+
+def locate_field(name: str, data: Any) -> tuple[Location, Any] | None:
+    """Return the location and the value of a field, or None. Dots separate nested keys and list indices.
+
+    >>> locate_field("answers.0.text", {"Answers": [{"text": "yes"}]})
+    (('Answers', 0, 'text'), 'yes')
+    """
+    if isinstance(data, Mapping) and (key := find_key(name, data)) is not None:
+        return (key,), data[key]
+    if isinstance(data, list) and name.isdecimal() and int(name) < len(data):
+        return (int(name),), data[int(name)]
+    first, _, rest = name.partition(".")
+    if rest and (outer := locate_field(first, data)) and (inner := locate_field(rest, outer[1])):
+        return (*outer[0], *inner[0]), inner[1]
+    return None
 
 
 def canonicalize_keys(data: Mapping[Any, Any], known: Iterable[str]) -> dict[Any, Any]:

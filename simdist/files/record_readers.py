@@ -14,10 +14,10 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from simdist.errors import InputError, suggest
+from simdist.errors import InputError, join_first
 from simdist.files.format_detection import SIGNATURE_BYTES, detect_binary_format
 from simdist.files.json_reader import explain_json_error
-from simdist.files.key_matching import find_key
+from simdist.files.key_matching import find_key, locate_field
 from simdist.files.text_reader import strip_code_fence
 from simdist.machine.limits import check_memory
 from simdist.units import format_size
@@ -34,33 +34,42 @@ _MAX_PROBE_ROWS = 100
 _PREAMBLE = re.compile(r"\ufeff?\s*(?:(?:```|//|#)[^\r\n]*\s*)*")
 
 
+class MissingFieldError(InputError):
+    """A row that lacks the text field. ``where`` and ``row`` let a caller that knows other layouts explain it."""
+
+    where: str
+    row: dict[str, Any]
+
+
 class RowIndex:
     """The boundaries and labels of the rows that have been read, by file.
 
     Args:
-        candidates: the fields that may hold the label, in order of preference. Dots separate nested keys.
+        candidates: the fields that may hold the label, in order of preference. Dots separate nested keys. If
+            None, only ``columns`` is recorded.
 
     Attributes:
         field: the first candidate that a row had, or None.
-        columns: the keys of the first row.
+        columns: the keys of all rows, in order of appearance.
         ends: the offset in the file's text at which each row ends.
         labels: each row's value of ``field``, or None if it has none.
     """
 
-    def __init__(self, candidates: Sequence[str]) -> None:
+    def __init__(self, candidates: Sequence[str] | None) -> None:
         self.candidates = candidates
         self.field: str | None = None
-        self.columns: Sequence[str] = ()
+        self.columns: dict[str, None] = {}
         self.ends: dict[Path | None, list[int]] = {}
         self.labels: dict[Path | None, list[Hashable]] = {}
         self._distinct: dict[Hashable, Hashable] = {}
 
     def add(self, path: Path, end: int, row: dict[str, Any]) -> None:
-        """Record the next row of a file."""
+        """Record the next row of a file that has a text."""
+        if self.candidates is None:
+            return
         ends = self.ends.setdefault(path, [])
         # Searching every row for many candidates would be slow.
         if self.field is None and (len(ends) < _MAX_PROBE_ROWS or len(self.candidates) == 1):
-            self.columns = self.columns or list(row)
             self.field = next((name for name in self.candidates if _look_up(row, name) is not None), None)
         label = None if self.field is None else _look_up(row, self.field)
         key = label
@@ -72,18 +81,14 @@ class RowIndex:
 
     def select_columns(self, names: Sequence[str]) -> list[str]:
         """Return those of a table's columns that may hold the label."""
-        self.columns = self.columns or names
-        keys = (find_key(name, names) or find_key(name.partition(".")[0], names) for name in self.candidates)
+        self.columns |= dict.fromkeys(names)
+        keys = (find_key(name, names) or find_key(name.partition(".")[0], names) for name in self.candidates or ())
         return [key for key in keys if key is not None]
 
 
 def _look_up(row: Any, field: str) -> Any:
-    if not isinstance(row, dict):
-        return None
-    if (key := find_key(field, row)) is not None:
-        return row[key]
-    outer, _, inner = field.partition(".")
-    return _look_up(_look_up(row, outer), inner) if inner else None
+    found = locate_field(field, row)
+    return None if found is None else found[1]
 
 
 def is_json_lines_name(name: str) -> bool:
@@ -181,7 +186,7 @@ def _text_of_row(row: Any, where: str, field: str) -> str | None:
         raise InputError(f"{where}: got {type(row).__name__} as JSON; expected an object in each row")
     key = find_key(field, row)
     if key is None:
-        raise _missing_field_error(where, field, row, [key for key, value in row.items() if isinstance(value, str)])
+        raise _missing_field_error(where, field, row)
     text = row[key]
     if text is None or isinstance(text, str):
         return text
@@ -217,31 +222,32 @@ def _read_column(path: Path, field: str, index: RowIndex | None) -> Iterator[tup
         batches: Iterable[Any]
         if head.startswith(b"PAR1") or path.suffix.lower() == ".parquet":
             table = pyarrow.parquet.ParquetFile(file)
-            field = _find_column(path, field, table.schema_arrow)
+            field = _find_column(path, field, table.schema_arrow, table.iter_batches(batch_size=1))
             extra = [] if index is None else index.select_columns(table.schema_arrow.names)
             batches = table.iter_batches(columns=list(dict.fromkeys([field, *extra])))
         elif head.startswith(b"ARROW1"):
             table = pyarrow.ipc.open_file(file)
-            field = _find_column(path, field, table.schema)
             batches = (table.get_batch(i) for i in range(table.num_record_batches))
+            field = _find_column(path, field, table.schema, batches)
         else:
             table = pyarrow.ipc.open_stream(file)
-            field = _find_column(path, field, table.schema)
             batches = table
+            field = _find_column(path, field, table.schema, batches)
         for batch in batches:
             texts = batch.column(field).to_pylist()
             extra = [] if index is None else index.select_columns(batch.schema.names)
             yield from zip(texts, batch.select(extra).to_pylist() if extra else [{}] * len(texts), strict=True)
 
 
-def _find_column(path: Path, field: str, schema: Any) -> str:
-    """Return the name of the text column as the schema spells it."""
+def _find_column(path: Path, field: str, schema: Any, batches: Iterable[Any]) -> str:
+    """Return the name of the text column as the schema spells it. ``batches`` is read only for an error message."""
     field = find_key(field, schema.names) or field
     types = {column.name: str(column.type) for column in schema}
     # Dictionary-encoded columns have the type dictionary<values=string, ...>.
     text_columns = [name for name, kind in types.items() if re.match(r"(dictionary<values=)?(large_)?string\b", kind)]
     if field not in types:
-        raise _missing_field_error(str(path), field, types, text_columns)
+        rows = (row for batch in batches for row in batch.slice(0, 1).to_pylist())
+        raise _missing_field_error(str(path), field, next(rows, dict.fromkeys(types)))
     if schema.names.count(field) > 1:
         raise InputError(f"{path}: got {schema.names.count(field)} columns {field!r}; expected one")
     if field not in text_columns:
@@ -253,6 +259,8 @@ def _concatenate(rows: Iterable[tuple[str | None, Any]], path: Path, index: RowI
     buffer = bytearray()
     checked = 0
     for text, row in rows:
+        if index is not None and not row.keys() <= index.columns.keys():
+            index.columns |= dict.fromkeys(row)
         if text is None:
             continue
         try:
@@ -272,12 +280,12 @@ def _concatenate(rows: Iterable[tuple[str | None, Any]], path: Path, index: RowI
     return bytearray() if buffer.isspace() else buffer
 
 
-def _missing_field_error(where: str, field: str, available: Iterable[str], texts: list[str]) -> InputError:
-    expected = f"{_KEY}: {' or '.join(texts[:3])}" if texts else "a string field"
-    return InputError(
-        f"{where}: got no field {field!r} among {', '.join(available) or 'none'}; expected {expected}."
-        f"{suggest(field, texts)}"
-    )
+def _missing_field_error(where: str, field: str, row: dict[str, Any]) -> MissingFieldError:
+    names = join_first(list(row), 20) or "none"
+    error = MissingFieldError(f"{where}: got no field {field!r} among {names}; expected it in every row")
+    error.where = where
+    error.row = row
+    return error
 
 
 def _non_string_error(where: str, field: str, kind: str) -> InputError:

@@ -22,6 +22,7 @@ from simdist.settings import PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.byte_gpt_stacked import NORM_EPS, StackedByteGPTLoss
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.data.record_layouts import TextFieldsSetting
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
 from simdist.workloads.fused_kernel_memory import is_loss_fused
@@ -56,6 +57,8 @@ class ByteGPT(Workload):
         parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
             or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        fields: ``{text: NAME}``, the same as ``field``. The roles of fine-tuning records need the ``transformers``
+            workload (docs/data.md).
         validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
         partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
             (docs/data.md). If null, all sample from all of it.
@@ -64,6 +67,7 @@ class ByteGPT(Workload):
     """
 
     loss_unit: ClassVar[str] = "nats per byte"
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"fields"})
 
     name: str = "byte_gpt"
     width: PositiveInt = 128
@@ -77,6 +81,7 @@ class ByteGPT(Workload):
     format: Annotated[str, AfterValidator(check_format)] = "auto"
     parts: SplitMode = "auto"
     field: str = "text"
+    fields: TextFieldsSetting = None
     validation_batches: PositiveInt = 16
     repeat: bool = False
     partition: PartitionSetting = None
@@ -108,7 +113,7 @@ class ByteGPT(Workload):
         return Size(block.tensors + root.tensors, block.parameters + root.parameters, kept)
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ByteGPTTask:
-        corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
+        corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition, self.fields)
         corpus.check_vocabulary(VOCABULARY, "workload: {{name: decoder, vocabulary: {}, ...}}")
         corpus.check_length(self.context + 1)
         return ByteGPTTask(self, WindowSampler(corpus, self.context, self.batch, seed, device), seed, dtype, device)

@@ -22,6 +22,7 @@ from simdist.settings import PositiveFloat, PositiveInt
 from simdist.workloads import decoder_blocks as parts
 from simdist.workloads.byte_pairs import tokenize_with_own_merges
 from simdist.workloads.data.corpus import SplitMode, check_corpus_spec, check_format, load_corpus
+from simdist.workloads.data.record_layouts import TextFieldsSetting
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.decoder_task import BaseDecoderTask
 from simdist.workloads.expert_split import ExpertLayer, ExpertSplit, count_local_experts
@@ -70,6 +71,8 @@ class Decoder(Workload):
         parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
             or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
+        fields: ``{text: NAME}``, the same as ``field``. The roles of fine-tuning records need the ``transformers``
+            workload (docs/data.md).
         validation_batches: Number of fixed validation batches of 8 sequences, taken from the held-out data.
         partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
             (docs/data.md). If null, all sample from all of it.
@@ -81,7 +84,7 @@ class Decoder(Workload):
 
     loss_unit: ClassVar[str] = "nats per token"
     saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"head_dim", "qk_norm", "experts", "active_experts", "tokenizer"}
+        {"head_dim", "qk_norm", "experts", "active_experts", "tokenizer", "fields"}
     )
 
     name: str = "decoder"
@@ -109,6 +112,7 @@ class Decoder(Workload):
     format: Annotated[str, AfterValidator(check_format)] = "auto"
     parts: SplitMode = "auto"
     field: str = "text"
+    fields: TextFieldsSetting = None
     validation_batches: PositiveInt = 4
     repeat: bool = False
     partition: PartitionSetting = None
@@ -168,7 +172,7 @@ class Decoder(Workload):
         # A dry run on the meta device needs no corpus.
         text = None
         if device.type != "meta":
-            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
+            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition, self.fields)
             if self.tokenizer is not None:
                 corpus = tokenize_with_own_merges(corpus, self.vocabulary)
             corpus.check_vocabulary(self.vocabulary, "workload.vocabulary={}")

@@ -33,7 +33,8 @@ from simdist.workloads.data.corpus import (
     tokenize_corpus,
 )
 from simdist.workloads.data.record_batches import RecordBatches
-from simdist.workloads.data.records import holds_records, load_records
+from simdist.workloads.data.record_layouts import FieldsSetting, maps_records
+from simdist.workloads.data.records import Records, holds_records, load_records
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
 from simdist.workloads.gpu_kernels.review import review_model
@@ -89,6 +90,8 @@ class Transformers(Workload):
             or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets. Rows without it
             may have ``messages``, ``prompt`` with ``completion``, or ``input_ids`` (docs/data.md).
+        fields: Mapping from roles to the names that the records use for them, such as ``{prompt: question, input:
+            context, completion: answer}``, ``{messages: dialog}`` or ``{text: body}`` (docs/data.md).
         units: Patterns of the submodules that become FSDP units (``model.layers.*``). If null, the transformer blocks.
         roles: Mapping from parameter name patterns to optimizer roles (``matrix``, ``embedding``, ...), overriding the
             inferred ones (``simdist check`` shows them).
@@ -111,7 +114,7 @@ class Transformers(Workload):
 
     loss_unit: ClassVar[str] = "nats per token"
     saves_model: ClassVar[bool] = True
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"average_tokens"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"average_tokens", "fields"})
     # The remaining ModuleSettings are fixed for language models.
     loss: ClassVar[None] = None
     target: ClassVar[None] = None
@@ -130,6 +133,7 @@ class Transformers(Workload):
     format: Annotated[str, AfterValidator(check_format)] = "auto"
     parts: SplitMode = "auto"
     field: str = "text"
+    fields: FieldsSetting = None
     units: tuple[str, ...] | None = None
     roles: dict[str, RoleSetting] = Field(default_factory=dict)
     split: dict[str, SplitSetting] = Field(default_factory=dict)
@@ -204,7 +208,7 @@ class Transformers(Workload):
         shapes, notes = review_model(module, local.config if local else config, self.context)
         data = text if isinstance(text, RecordBatches) else _TokenPairs(self, text, objective)
         data.notes += (*model_notes, *notes)
-        has_records = holds_records(self.corpus, self.format, self.field) if text is None else data is text
+        has_records = holds_records(self.corpus, self.format, self.field, self.fields) if text is None else data is text
         task = ModuleTask(
             self,
             module,
@@ -228,19 +232,15 @@ class Transformers(Workload):
         self, config: Any, seed: int, device: torch.device
     ) -> tuple[WindowSampler | RecordBatches, Callable[[Path], None]]:
         """Return the source of batches, and the function that saves its tokenizer."""
-        try:
-            corpus = load_corpus(self.corpus, self.format, self.parts, self.field, self.partition)
-        except InputError:  # text takes precedence in rows that have both
-            if (records := load_records(self.corpus, self.format, self.parts, self.field)) is None:
-                raise
-        else:
+        corpus = self._read_corpus()
+        if isinstance(corpus, Corpus):
             text = WindowSampler(self._tokenize(corpus, config), self.context, self.batch, seed, device)
             return text, partial(self._save_tokenizer, corpus.unit != "bytes")
         if self.joins:
             raise InputError("workload.joins: got true with records, whose numbers of labels differ; expected false")
         open_tokenizer = partial(hugging_face.open_tokenizer, self._tokenizer_name, self._tokenizer_revision)
         batches = RecordBatches(
-            records,
+            corpus,
             hugging_face.create_byte_tokenizer if self._tokenizer_name == BYTES else open_tokenizer,
             context=self.context,
             batch=self.batch,
@@ -252,6 +252,24 @@ class Transformers(Workload):
         )
         tokenizer = batches.tokenizer
         return batches, partial(self._save_tokenizer, True) if tokenizer is None else tokenizer.save_pretrained
+
+    def _read_corpus(self) -> Corpus | Records:
+        """Return text or records. Without a mapping, text takes precedence in rows that have both."""
+        source = self.corpus, self.format, self.parts, self.field
+        if maps_records(self.fields):
+            if (records := load_records(*source, self.fields)) is None:
+                raise InputError(
+                    f"got workload.fields with corpus {self.corpus!r}, which has no rows; expected existing JSON, "
+                    "CSV, Parquet or Arrow files, with their compression or encoding as workload.format (or rows, if "
+                    "their names do not indicate the format)"
+                )
+            return records
+        try:
+            return load_corpus(*source, self.partition, self.fields, reads_records=True)
+        except InputError:
+            if self.fields or (records := load_records(*source)) is None:
+                raise
+            return records
 
     def _iter_notes(self, config: Any, module: nn.Module) -> Iterator[str]:
         if self.stored_config is not None:

@@ -139,7 +139,7 @@ def test_a_column_that_is_no_utf_8_is_refused(tmp_path: Path) -> None:
         (
             "a.jsonl",
             '{"text": "x"}\n{"txt": "y", "n": 1}',
-            r"a\.jsonl, line 2.*'text'.*txt, n;.*: txt",
+            r"a\.jsonl, line 2.*'text'.*txt, n;.*every row",
         ),
         ("a.jsonl", '{"text": ["x"]}', r"line 1: got list.*'text'.*workload\.field"),
         ("a.jsonl", "plain words", r"line 1.*invalid JSON"),
@@ -149,7 +149,7 @@ def test_a_column_that_is_no_utf_8_is_refused(tmp_path: Path) -> None:
         ("a.jsonl", "", "which is empty"),
         ("a.parquet", "version https://git-lfs.github.com/spec/v1", r"a\.parquet.*Git LFS"),
         ("a.arrow", "no table at all", r"a\.arrow.*Parquet or Arrow"),
-        ("a.parquet", {"messages": [["x"]], "n": [1]}, r"no field 'text'.*messages, n"),
+        ("a.parquet", {"messages": [["x"]], "n": [1]}, r"fields messages, n; expected text"),
         ("a.parquet", {"text": [["x"]]}, r"list<.*>.*'text'.*workload\.field"),
         ("a.parquet", {"text": ["", None]}, "which is empty"),
     ],

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any, TypeAlias
+
+from simdist.files.json_reader import parse_json_cell
 
 Message: TypeAlias = dict[str, Any]
 
@@ -34,7 +34,7 @@ def normalize_messages(messages: Sequence[Message]) -> list[Message]:
             message |= {"role": "assistant", "content": thought}
             if not thought and normalized and normalized[-1]["role"] == "assistant":
                 message = normalized.pop()  # parallel calls, and the text before them, are one turn
-        if calls := _parse_json(calls):
+        if calls := parse_json_cell(calls):
             listed = calls if isinstance(calls, list) else [calls]
             message["tool_calls"] = [*message.get("tool_calls", ()), *map(_normalize_call, listed)]
         normalized.append(message)
@@ -45,7 +45,7 @@ def normalize_tools(tools: Any) -> Any:
     """Return the definitions of functions as ``{type, function}`` objects, or None if there are none."""
     if not isinstance(tools, list):
         return tools or None
-    parsed = map(_parse_json, tools)
+    parsed = map(parse_json_cell, tools)
     return [{"type": "function", "function": x} if isinstance(x, dict) and "name" in x else x for x in parsed] or None
 
 
@@ -60,13 +60,6 @@ def _normalize_call(call: Any) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, dict) else None
     if not (isinstance(function, dict) and isinstance(function.get("name"), str)):
         raise ValueError(f"the tool call or function_call {call!r:.80} is not a JSON object with a name")
-    arguments = _parse_json(function.get("arguments") or function.get("parameters") or {})
+    arguments = parse_json_cell(function.get("arguments") or function.get("parameters") or {})
     others = {key: x for key, x in call.items() if key not in ("name", "arguments", "parameters")}
     return others | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
-
-
-def _parse_json(value: Any) -> Any:
-    if isinstance(value, str):
-        with suppress(ValueError):
-            return json.loads(value)
-    return value

@@ -17,12 +17,15 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError, format_install_command, suggest
-from simdist.files.record_readers import RowIndex
+from simdist.files.key_matching import find_key
+from simdist.files.record_readers import MissingFieldError, RowIndex
 from simdist.files.remote import download_temporary_copy, is_url
 from simdist.settings import resolve_absolute_path
 from simdist.workloads.data.corpus_files import CorpusFile, SplitMode, read_corpus_files
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, check_format
+from simdist.workloads.data.layout_hints import create_layout_error, note_records_read_as_text
 from simdist.workloads.data.python_sources import STDLIB_BYTES, read_stdlib_files, read_torch_files
+from simdist.workloads.data.record_layouts import FieldMapping, check_text_mapping
 from simdist.workloads.data.text_files import to_writable_array
 from simdist.workloads.data.token_files import Tokens
 from simdist.workloads.partition import LABEL_FIELDS, SOURCE_FIELDS, Partition
@@ -148,6 +151,9 @@ def load_corpus(
     parts: SplitMode = "auto",
     field: str = DEFAULT_TEXT_FIELD,
     partition: Partition | None = None,
+    fields: FieldMapping | None = None,
+    *,
+    reads_records: bool = False,
 ) -> Corpus:
     """Load a built-in corpus, or text, tabular or token files.
 
@@ -159,6 +165,8 @@ def load_corpus(
             unambiguous), ``named`` (always) or ``joined`` (never).
         field: The column that holds the text in tabular files.
         partition: The partition for which to keep the boundaries and labels of records.
+        fields: A mapping whose role ``text`` replaces ``field``.
+        reads_records: Whether the caller can also train on fine-tuning records, for messages about such files.
 
     Raises:
         InputError: If the name or format is unknown, an optional dependency or a file is missing, a file does not match
@@ -166,6 +174,9 @@ def load_corpus(
     """
     check_corpus_spec(spec)
     check_format(format)
+    check_text_mapping(fields)
+    is_chosen = bool(fields) or field != DEFAULT_TEXT_FIELD
+    field = (fields or {}).get(DEFAULT_TEXT_FIELD) or field
     for key, value, default in (
         ("format", format, "auto"),
         ("parts", parts, "auto"),
@@ -181,16 +192,26 @@ def load_corpus(
     if spec == "kjv":
         text = _kjv()
         return replace(_split(spec, text), files=(CorpusFile(spec, len(text)),))
-    rows = None if partition is None else _create_row_index(partition)
+    index = _create_row_index(partition)
     local = spec.startswith("file:")
     # Memory-mapped tokens stay valid after a downloaded copy is deleted.
     with nullcontext(Path(spec.removeprefix("file:")).expanduser()) if local else download_temporary_copy(spec) as path:
-        files = read_corpus_files(path, spec, format, parts, field, rows)
+        try:
+            files = read_corpus_files(path, spec, format, parts, field, index)
+        except MissingFieldError as error:
+            if find_key(field, index.columns):  # earlier rows have it, so no setting would help
+                raise
+            if is_chosen:
+                key = "workload.fields.text" if fields else "workload.field"
+                raise InputError(f"{error}, or another {key}.{suggest(field, error.row)}") from None
+            raise create_layout_error(error.where, error.row, reads_records) from None
+    notes = files.notes + (() if is_chosen else note_records_read_as_text(spec, index.columns, reads_records))
+    rows = None if partition is None else index
     if files.validation is None:
-        return replace(_split(spec, files.training, files.unit, files.notes), files=files.files, rows=rows)
+        return replace(_split(spec, files.training, files.unit, notes), files=files.files, rows=rows)
     # Hash the split point too, since the same text gives different losses with a different split.
     digest = hashlib.sha256(len(files.training).to_bytes(8, "little"))
-    corpus = _make_corpus(spec, files.training, files.validation, files.unit, files.notes, digest)
+    corpus = _make_corpus(spec, files.training, files.validation, files.unit, notes, digest)
     return replace(corpus, files=files.files, rows=rows)
 
 
@@ -220,8 +241,10 @@ def tokenize_corpus(corpus: Corpus, cut: Callable[[str], Tokens]) -> Corpus:
     return replace(tokens, origin=(corpus, cut))
 
 
-def _create_row_index(partition: Partition) -> RowIndex:
+def _create_row_index(partition: Partition | None) -> RowIndex:
     """Return an empty index for the records' boundaries and the column that ``partition`` needs."""
+    if partition is None:
+        return RowIndex(None)
     if partition.field is not None:
         return RowIndex([str(partition.field)])
     if partition.name == "file":

@@ -115,8 +115,9 @@ def _note_unparsed(members: Iterable[FileEntry], spec: str, format: str) -> tupl
     if not names or format in ("text", "bytes"):
         return ()
     note = (
-        f"corpus {spec!r}: {_abbreviate(names)} read as plain text, including keys and punctuation; to train on one "
-        "field, set workload.field and use a JSON array of rows, JSON Lines or Parquet"
+        f"corpus {spec!r}: {_abbreviate(names)} read as plain text, including keys and punctuation; to read rows, "
+        "set workload.fields, such as {prompt: question, completion: answer} or {text: body}, and for a CSV file "
+        "workload.format: rows"
     )
     return (note,)
 

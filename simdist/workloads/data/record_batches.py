@@ -17,10 +17,10 @@ from simdist.workloads.data.corpus import VALIDATION_FRACTION
 from simdist.workloads.data.dataset_partition import split_dataset
 from simdist.workloads.data.padding import IGNORED_LABEL, pad_rows
 from simdist.workloads.data.record_encoding import EncodedRecord, RecordEncoder
-from simdist.workloads.data.records import Conversation, Record, Records, list_unused_fields
+from simdist.workloads.data.records import Conversation, Record, Records
 from simdist.workloads.data.shards import DataShards, Indices
 from simdist.workloads.data.split import review_coverage, split_indices
-from simdist.workloads.partition import LABEL_FIELDS, METADATA_FIELDS, SOURCE_FIELDS, Partition
+from simdist.workloads.partition import LABEL_FIELDS, SOURCE_FIELDS, Partition
 from simdist.workloads.rng import sample_indices
 
 #: Lengths are rounded up to a multiple of this, as for tensor cores. Fewer shapes then need their FLOPs counted.
@@ -92,8 +92,6 @@ class RecordBatches:
         self._require_labels(self.hashed, "training")
         self._require_labels(evaluated, "validation")
         self.notes += (*self._defect_notes, *review_coverage(len(self.records) - self.examples, validation_batches))
-        if unused := {key for record in self.records for key in list_unused_fields(record)} - {*METADATA_FIELDS}:
-            self.notes += (f"the model does not see these fields of the records: {', '.join(sorted(unused))}",)
         self.validation = [self._collate(indices.tolist()) for indices in held_out]
 
     def batch(self, slot: int, step: int) -> tuple[Tensor, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import re
 from collections.abc import Collection, Iterator
 from contextlib import nullcontext, suppress
 from fnmatch import fnmatch
@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.files.key_matching import find_key
+from simdist.files.json_reader import parse_json_cell
+from simdist.files.key_matching import Location, find_key
 from simdist.files.record_readers import is_columnar_file, iter_json_rows, list_columns
 from simdist.files.remote import download_temporary_copy, is_url
 from simdist.files.table_reader import DELIMITERS, iter_table_rows
@@ -19,18 +20,23 @@ from simdist.workloads.data.corpus_files import SplitMode, select_splits
 from simdist.workloads.data.corpus_folders import check_saved_once
 from simdist.workloads.data.corpus_formats import DEFAULT_TEXT_FIELD, has_rows
 from simdist.workloads.data.file_lists import FileEntry, list_files
+from simdist.workloads.data.layout_hints import IDENTIFYING_FIELDS, create_layout_error, note_unused_fields
 from simdist.workloads.data.padding import IGNORED_LABEL
+from simdist.workloads.data.record_layouts import (
+    MASK_ROLES,
+    TOKEN_ROLES,
+    FieldMapping,
+    LayoutMatcher,
+    RoleValues,
+    holds_messages,
+    maps_records,
+)
 from simdist.workloads.data.text_files import NotTextError, read_text_bytes
 
-#: The fields that make a row a record, in order of preference.
-_LAYOUTS = (
-    ("input_ids",),
-    ("messages",),
-    ("conversations",),
-    ("prompt", "completion"),
-    ("prompt", "response"),
-    ("instruction", "output"),
-)
+#: A string of this length in a field such as ``source`` or ``document`` is content, unless it is one ASCII word.
+_MIN_PROSE_CHARS = 60
+#: The roles whose value is a string, or else messages.
+_TEXT_ROLES = ("system", "prompt", "instruction", "input", "completion", "response", "output")
 #: ShareGPT's and Gemini's names for the roles.
 _ROLES = {"human": "user", "gpt": "assistant", "model": "assistant"}
 
@@ -81,11 +87,13 @@ class Records(NamedTuple):
     notes: tuple[str, ...]
 
 
-def load_records(spec: str, format: str, parts: SplitMode, field: str) -> Records | None:
+def load_records(
+    spec: str, format: str, parts: SplitMode, field: str, fields: FieldMapping | None = None
+) -> Records | None:
     """Return the records of a corpus, or None if it holds something else. The arguments are those of ``load_corpus``.
 
     Raises:
-        InputError: If a record is malformed. The message gives its file and line.
+        InputError: If a record is malformed, or ``fields`` does not fit it. The message gives its file and line.
     """
     local = spec.startswith("file:")
     if not (local or is_url(spec)):
@@ -95,26 +103,30 @@ def load_records(spec: str, format: str, parts: SplitMode, field: str) -> Record
             return None
         files = []
         for member in listing.members:
-            whole = listing.is_folder and format == "rows"
-            if has_rows(member.path, format, field, whole) and not fnmatch(member.path.name, "cache-*.arrow"):
+            if _may_hold_records(member.path, format, field, listing.is_folder, is_mapped=bool(fields)):
                 files.append(member)
             else:
                 listing.skipped.add("without records", member.name)
-        if not any(_starts_with_record(member.path, format, field) for member in files):
+        if not any(fields or _starts_with_record(member.path, format, field) for member in files):
             return None
         check_saved_once([member.name for member in files], spec)
         named = select_splits([member.name for member in files], spec, parts, listing.skipped)
+        parser = _RecordParser(field, fields)
         training, validation = list[Record](), list[Record]()
         for member in files:
+            records = (parser.parse(row, where, member) for where, row in _iter_rows(member.path, format, field))
             if named is None or member.name in named.training:
-                training += _iter_records(member, format, field)
+                training += records
             elif member.name in named.validation:
-                validation += _iter_records(member, format, field)
-    return Records(training, validation, (f"corpus {spec!r}: left out: {listing.skipped}",) if listing.skipped else ())
+                validation += records
+    notes = (f"corpus {spec!r}: left out: {listing.skipped}",) if listing.skipped else ()
+    return Records(training, validation, notes + parser.review_fields(spec))
 
 
-def holds_records(spec: str, format: str, field: str) -> bool:
-    """Return whether the first row of a local corpus is a record and not text, for plans, which load no data."""
+def holds_records(spec: str, format: str, field: str, fields: FieldMapping | None = None) -> bool:
+    """Return whether the mapping, or else the first row of a local corpus, indicates records. Plans load no more."""
+    if fields:
+        return maps_records(fields)
     with suppress(InputError, OSError):
         listing = list_files(Path(spec.removeprefix("file:")).expanduser()) if spec.startswith("file:") else None
         for member in listing.members if listing else ():
@@ -127,15 +139,98 @@ def holds_records(spec: str, format: str, field: str) -> bool:
     return False
 
 
-def list_unused_fields(record: Record) -> list[str]:
-    """Return the fields of a record that hold text or lists, and do not reach the model."""
-    used = ["file", "folder", "id", "uuid"]
-    if isinstance(record.example, Tokenized):
-        used += ["labels", "position_ids", "seq_lengths"]
-    else:
-        used += ["system", "tools", *(["input"] if record.example.first_response else [])]
-        used += ["input", "history"] if record.without_history else []
-    return [key for key, x in record.fields.items() if key not in used and isinstance(x, str | list | dict) and x]
+class _RecordParser:
+    """Converts rows to records, and tracks which of their fields reach the model."""
+
+    def __init__(self, field: str, fields: FieldMapping | None) -> None:
+        self._field = field
+        self._matcher = LayoutMatcher(field, fields)
+        self._names: dict[str, None] = {}
+        self._unused: set[str] = set()
+        self._open_roles: set[str] = set()
+        self._filled_roles = set(fields or ())
+
+    def parse(self, row: Any, where: str, file: FileEntry) -> Record:
+        """Return the record in a row, or raise InputError."""
+        roles = self._match(row, where)
+        mapped = self._matcher.mapped
+        for role, (_, value) in (roles.required | roles.optional).items():
+            if role in mapped and role in _TEXT_ROLES:
+                _check_text_role(role, mapped[role], value, where)
+        optional = {role: one.value for role, one in roles.optional.items()}
+        if "input" in mapped and "input" in optional:
+            optional["input"] = str(optional["input"])  # otherwise, the number 0 would count as no input
+        record = _parse_record([one.value for one in roles.required.values()], optional, where)
+        if rejected := next((role for role in optional if role in mapped), None):
+            raise InputError(
+                f"{where}: got {optional[rejected]!r:.80} for workload.fields.{rejected}, which the record cannot use; "
+                "expected an input only with a prompt that is a string, and a history of messages or of [prompt, "
+                "response] pairs"
+            )
+        required = [one.location for one in roles.required.values()]
+        used = [*required, *(one.location for role, one in roles.optional.items() if role not in optional)]
+        self._names |= dict.fromkeys(row)
+        self._unused.update(_iter_unused(row, used))
+        self._filled_roles.update(roles.optional)
+        if isinstance(record.example, Conversation):
+            self._open_roles.update(("system", "history", "input") if len(required) == 2 else ("system", "history"))
+        others = {key: x for key, x in row.items() if x is not None and (key,) not in required}
+        return record._replace(fields={"file": file.name, "folder": file.name.split("/")[0]} | others)
+
+    def review_fields(self, spec: str) -> tuple[str, ...]:
+        """Return a note about the fields that were not used. Raise InputError if no row had a mapped field."""
+        for role in self._matcher.mapped:
+            if self._names and role not in self._matcher.seen:
+                raise self._matcher.create_missing_error(role, list(self._names), f"corpus {spec!r}")
+        return note_unused_fields(self._unused, self._open_roles - self._filled_roles)
+
+    def _match(self, row: Any, where: str) -> RoleValues:
+        if not isinstance(row, dict):
+            raise InputError(f"{where}: got {row!r:.80}; expected an object in each row")
+        if roles := self._matcher.match(row, where):
+            return roles
+        if self._field != DEFAULT_TEXT_FIELD:
+            raise InputError(f"{where}: got {row!r:.80}; expected an object with {self._field}")
+        if roles := self._matcher.match(_fill_nulls(row), where):
+            names = (".".join(map(str, one.location)) for one in roles.required.values())
+            raise InputError(f"{where}: got null in {' or '.join(names)}; expected a value in every record")
+        raise create_layout_error(where, row, reads_records=True, mapped=self._matcher.mapped)
+
+
+def _fill_nulls(row: dict[str, Any]) -> dict[str, Any]:
+    return {key: "" if x is None else _fill_nulls(x) if isinstance(x, dict) else x for key, x in row.items()}
+
+
+def _iter_unused(value: Any, used: Collection[Location], location: Location = ()) -> Iterator[str]:
+    """Yield the dotted names of the parts of a row that hold text or lists, and are outside the ``used`` locations."""
+    if location in used:
+        return
+    if any(one[: len(location)] == location for one in used):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _iter_unused(inner, used, (*location, key))
+    elif isinstance(value, str | list | dict) and value:
+        is_prose = isinstance(value, str) and len(value) >= _MIN_PROSE_CHARS and not re.fullmatch(r"[!-~]+", value)
+        if is_prose or location[-1] not in IDENTIFYING_FIELDS:
+            yield ".".join(map(str, location))
+
+
+def _check_text_role(role: str, name: str, value: Any, where: str) -> None:
+    """Reject a list or object that a role would read as its Python representation, or as malformed messages."""
+    if isinstance(value, list | dict) and (role == "input" or not holds_messages(value)):
+        inner = next(iter(value), 0) if isinstance(value, dict) else 0
+        raise InputError(
+            f"{where}: got {value!r:.80} for workload.fields.{role}; expected a string: select a part of the field, "
+            f"such as {name}.{inner}"
+        )
+
+
+def _may_hold_records(path: Path, format: str, field: str, is_in_folder: bool, is_mapped: bool) -> bool:
+    if fnmatch(path.name, "cache-*.arrow"):
+        return False
+    if is_mapped and format in ("auto", "rows"):  # a mapping leaves no doubt that a table or an array is data
+        is_table = path.suffix.lower() in DELIMITERS
+        return is_table or has_rows(path, "auto" if is_in_folder else format, field, whole=False)
+    return has_rows(path, format, field, whole=is_in_folder and format == "rows")
 
 
 def _iter_rows(path: Path, format: str, field: str) -> Iterator[tuple[str, Any]]:
@@ -148,55 +243,48 @@ def _iter_rows(path: Path, format: str, field: str) -> Iterator[tuple[str, Any]]
     return iter_json_rows(data.tobytes(), path, field)
 
 
-def _find_layout(names: Collection[str], field: str) -> list[str]:
-    for layout in _LAYOUTS if field == DEFAULT_TEXT_FIELD else ((field,),):
-        if len(keys := [key for name in layout if (key := find_key(name, names))]) == len(layout):
-            return keys
-    return []
-
-
 def _starts_with_record(path: Path, format: str, field: str) -> bool:
+    matcher = LayoutMatcher(field)
     with suppress(InputError, OSError):  # the reader of text has the message for a broken file
         if is_columnar_file(path):
-            return bool(_find_layout(list_columns(path), field))
+            return matcher.match(dict.fromkeys(list_columns(path), ""), "") is not None
         _, row = next(_iter_rows(path, format, field), ("", None))
-        if isinstance(row, dict):
-            keys = _find_layout(row, field)
-            return len(keys) > 1 or any(isinstance(row[key], list) for key in keys)
+        # A null counts here, so that the error names its line.
+        if isinstance(row, dict) and (roles := matcher.match(_fill_nulls(row), "")):
+            values = [parse_json_cell(one.value) for one in roles.required.values()]
+            return len(values) > 1 or isinstance(values[0], list)
     return False
 
 
-def _iter_records(file: FileEntry, format: str, field: str) -> Iterator[Record]:
-    for where, row in _iter_rows(file.path, format, field):
-        present = {key: x for key, x in row.items() if x is not None} if isinstance(row, dict) else {}
-        if not (keys := _find_layout(present, field)):
-            expected = "messages, prompt with completion, or input_ids" if field == DEFAULT_TEXT_FIELD else field
-            raise InputError(f"{where}: got {row!r:.80}; expected an object with {expected}")
-        others = {key: x for key, x in present.items() if key not in keys}
-        example = _parse_example([present[key] for key in keys], others, where)
-        record = Record(example, where, {"file": file.name, "folder": file.name.split("/")[0]} | others)
-        if isinstance(example, Tokenized):
-            record = record._replace(positions=_parse_positions(example, others, where))
-        elif history := _parse_history(others.get("history") or [], where):
-            start = int(bool(example.messages) and example.messages[0]["role"] == "system")
-            messages = [*example.messages[:start], *history, *example.messages[start:]]
-            record = record._replace(example=Conversation(messages, tools=example.tools), without_history=example)
-        yield record
+def _parse_record(values: list[Any], optional: dict[str, Any], where: str) -> Record:
+    """Return a record from the values of its layout, and remove those that it uses from ``optional``."""
+    first = parse_json_cell(values[0]) if len(values) == 1 else None
+    if isinstance(first, list) and all(isinstance(x, int) for x in first):
+        lists = {role: parse_json_cell(optional.pop(role)) for role in TOKEN_ROLES if role in optional}
+        tokens = _parse_tokens(first, lists, where)
+        return Record(tokens, where, {}, _parse_positions(tokens, lists, where))
+    example = _parse_conversation(values if len(values) > 1 else [first], optional, where)
+    history = _parse_history(optional.get("history") or [], where)
+    if history is not None:
+        optional.pop("history", None)
+    if not history:
+        return Record(example, where, {})
+    start = int(bool(example.messages) and example.messages[0]["role"] == "system")
+    messages = [*example.messages[:start], *history, *example.messages[start:]]
+    return Record(Conversation(messages, tools=example.tools), where, {}, without_history=example)
 
 
-def _parse_history(history: Any, where: str) -> list[dict[str, Any]]:
-    """Return the messages of Alpaca's earlier turns, which are pairs of a prompt and a response."""
-    if isinstance(history, str):  # as in a CSV file
-        with suppress(ValueError):
-            history = json.loads(history)
+def _parse_history(history: Any, where: str) -> list[dict[str, Any]] | None:
+    """Return the messages of Alpaca's earlier turns, which are pairs of a prompt and a response, or else None."""
+    history = parse_json_cell(history)
     messages = []
     for entry in history if isinstance(history, list) else [history]:
         if isinstance(entry, list) and len(entry) == 2:
             messages += _parse_messages(entry[0], "user", where) + _parse_messages(entry[1], "assistant", where)
-        elif isinstance(entry, dict) and entry.keys() & {"role", "from"}:
+        elif isinstance(entry, dict) and holds_messages(entry):
             messages += _parse_messages(entry, None, where)
-        else:  # another kind of history, which is reported as unused
-            return []
+        else:
+            return None
     return messages
 
 
@@ -220,22 +308,18 @@ def _parse_positions(example: Tokenized, others: dict[str, Any], where: str) -> 
     return [position for _, run in groupby(zip(owners, mask, strict=True)) for position, _ in enumerate(run)]
 
 
-def _parse_example(values: list[Any], others: dict[str, Any], where: str) -> Conversation | Tokenized:
-    first, tools = values[0], others.get("tools")
-    if isinstance(tools, str):  # tables store them as JSON, because their schemas differ
-        with suppress(ValueError):
-            tools = json.loads(tools)
-    if len(values) == 1 and isinstance(first, list) and all(isinstance(x, int) for x in first):
-        return _parse_tokens(first, others, where)
-    system = _parse_messages(others["system"], "system", where) if others.get("system") else []
+def _parse_conversation(values: list[Any], optional: dict[str, Any], where: str) -> Conversation:
+    first = values[0]
+    tools = parse_json_cell(optional.pop("tools", None))
+    system = _parse_messages(given, "system", where) if (given := optional.pop("system", None)) else []
     if len(values) == 1:
         return Conversation(system + _parse_messages(first, None, where), tools=tools)
-    if isinstance(first, str) and others.get("input"):  # Alpaca's context for an instruction
-        first = f"{first}\n\n{others['input']}"
-    prompt, plain = (
-        system + _parse_messages(first, "user", where),
-        not system and all(isinstance(x, str) for x in values),
-    )
+    if not optional.get("input"):
+        optional.pop("input", None)
+    elif isinstance(first, str):  # Alpaca's context for an instruction
+        first = f"{first}\n\n{optional.pop('input')}"
+    prompt = system + _parse_messages(first, "user", where)
+    plain = not system and all(isinstance(x, str) for x in values)
     return Conversation(prompt + _parse_messages(values[1], "assistant", where), len(prompt), plain, tools)
 
 
@@ -263,8 +347,8 @@ def _parse_tokens(tokens: list[int], others: dict[str, Any], where: str) -> Toke
         raise InputError(
             f"{where}: got labels {labels!r:.80}; expected a list of token IDs (use workload.name: module for classes)"
         )
-    for key in ("completion_mask", "assistant_masks", "attention_mask"):
-        if (mask := others.pop(key, None)) is None:
+    for key in MASK_ROLES:
+        if (mask := others.get(key)) is None:
             continue
         if not isinstance(mask, list) or len(mask) != len(tokens):
             raise InputError(f"{where}: got {key} {mask!r:.80}; expected a 0 or 1 for each of {len(tokens)} tokens")
