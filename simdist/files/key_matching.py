@@ -47,6 +47,11 @@ def locate_field(name: str, data: Any) -> tuple[Location, Any] | None:
     return None
 
 
+def format_location(location: Location) -> str:
+    """Return the dotted name that :func:`locate_field` resolves to ``location``."""
+    return ".".join(map(str, location))
+
+
 def canonicalize_keys(data: Mapping[Any, Any], known: Iterable[str]) -> dict[Any, Any]:
     """Return ``data`` with the ``known`` keys in their standard spelling. No entry overwrites another."""
     missing = {name.casefold(): name for name in known if name not in data}

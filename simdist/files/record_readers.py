@@ -294,12 +294,24 @@ def _non_string_error(where: str, field: str, kind: str) -> InputError:
     )
 
 
+def read_arrow_file(path: Path) -> Any:
+    """Return the memory-mapped table of a file in Arrow's random-access format, or None for any other format."""
+    import pyarrow
+
+    with path.open("rb") as file:
+        if not file.read(SIGNATURE_BYTES).startswith(b"ARROW1"):
+            return None
+    return pyarrow.ipc.open_file(pyarrow.memory_map(str(path))).read_all()
+
+
 def list_columns(path: Path) -> list[str]:
-    """Return the column names of a Parquet file or an Arrow stream, or none if it cannot be read."""
+    """Return the column names of a Parquet or Arrow file, or none if it cannot be read."""
     import pyarrow
     import pyarrow.parquet
 
     try:
+        if (table := read_arrow_file(path)) is not None:
+            return list(table.schema.names)
         with path.open("rb") as file:
             streamed = path.suffix.lower() == ".arrow"
             return list((pyarrow.ipc.open_stream(file).schema if streamed else pyarrow.parquet.read_schema(file)).names)

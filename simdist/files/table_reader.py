@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_install_command
+from simdist.files.record_readers import read_arrow_file
 
 #: The delimiter for each file extension.
 DELIMITERS = {".csv": ",", ".tsv": "\t"}
@@ -41,6 +42,8 @@ def iter_table_rows(path: Path) -> Iterator[tuple[str, Any]]:
 
 def _open_table(datasets: Any, path: Path, cache: str) -> Any:
     suffix, pattern = path.suffix.lower(), glob.escape(str(path))
+    if (table := read_arrow_file(path)) is not None:  # datasets opens only Arrow's stream format
+        return datasets.Dataset(table)
     if suffix == ".arrow":
         return datasets.Dataset.from_file(str(path))
     if suffix not in DELIMITERS:

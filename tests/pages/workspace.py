@@ -53,6 +53,7 @@ BROUGHT = {
     "gutenberg/1.txt": TEXT,
     "books/poems/1.txt": TEXT,
     "reviews.jsonl": '{"stars": 5, "review": "Shall I compare thee to a summer\'s day?"}\n' * 500,
+    "dolly.jsonl": '{"instruction": "Who wrote it?", "context": "Sonnet 18", "response": "Shakespeare"}\n' * 100,
     "data/openwebtext/train.bin": "\1\0" * 4096,
     "lte.csv": "seconds,bandwidth\n0,20Mbit/s\n5,5Mbit/s\n",
     "wandb.csv": "Step,adamw - val/loss,muon - val/loss\n100,5,4\n200,4,3\n",

@@ -20,7 +20,8 @@ IDENTIFYING_FIELDS = ("id", "uuid", "folder", *METADATA_FIELDS)
 _COMMON_NAMES = {
     "system": "system system_prompt system_message",
     "history": "history",
-    "completion": "completion response output answer answers solution target targets reply assistant summary chosen a",
+    "completion": "completion response output answer answers ground_truth ideal solution target targets reply "
+    "assistant summary chosen a",
     "prompt": "prompt instruction question query problem input inputs q",
     "input": "input context passage",
 }
@@ -47,13 +48,14 @@ def create_layout_error(
         layouts += " or text"
     problem = f"{where}: got the fields {join_first(list(row), 12) or 'none'}; expected {layouts}."
     cells = dict(_iter_cells(row))
-    roles = _guess_structured(row) or _guess_by_name(cells, mapped or {})
+    strings_first = sorted(cells, key=lambda name: not isinstance(cells[name], str))
+    roles = _guess_structured(row) or _guess_by_name(strings_first, mapped or {})
     if not roles and mapped is None and (name := _guess_text(row, cells)):
         return InputError(f"{problem} If this is plain text, add {_format_option({DEFAULT_TEXT_FIELD: name})}")
     option = _format_option(_complete_pair(roles, cells))
     if not reads_records:
         problem += f" {_NEEDS_TRANSFORMERS}, and a layout such as {LAYOUT_SUMMARY}."
-    if not roles and mapped is None:
+    if mapped is None and (not roles or len(row) == 1):
         problem += " For plain text, set workload.field."
     return InputError(f"{problem} workload.fields maps roles to other names, for example: {option}")
 
@@ -116,10 +118,10 @@ def _guess_structured(row: Mapping[str, Any]) -> dict[str, str]:
     """Return the role of a field that holds a whole conversation or its tokens."""
     for name, cell in row.items():
         if isinstance(value := parse_json_cell(cell), list) and len(value) > 1:
-            if holds_messages(value) and _normalize(name) not in ("history", "prompt"):
-                others = _guess_by_name([other for other in row if other != name], {})
-                if "completion" not in others or _normalize(name) == "chosen":
-                    return {role: others[role] for role in ("system",) if role in others} | {"messages": name}
+            # Messages beside a completion are its prompt or its history.
+            others = _guess_by_name([other for other in row if other != name], {})
+            if holds_messages(value) and ("completion" not in others or name == "chosen"):
+                return {role: others[role] for role in ("system",) if role in others} | {"messages": name}
             if _normalize(name) in _TOKEN_NAMES and isinstance(value[0], int):
                 return {"input_ids": name}
     return {}

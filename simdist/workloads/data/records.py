@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.files.json_reader import parse_json_cell
-from simdist.files.key_matching import Location, find_key
+from simdist.files.key_matching import Location, find_key, format_location
 from simdist.files.record_readers import is_columnar_file, iter_json_rows, list_columns
 from simdist.files.remote import download_temporary_copy, is_url
 from simdist.files.table_reader import DELIMITERS, iter_table_rows
@@ -192,7 +192,7 @@ class _RecordParser:
         if self._field != DEFAULT_TEXT_FIELD:
             raise InputError(f"{where}: got {row!r:.80}; expected an object with {self._field}")
         if roles := self._matcher.match(_fill_nulls(row), where):
-            names = (".".join(map(str, one.location)) for one in roles.required.values())
+            names = (format_location(one.location) for one in roles.required.values())
             raise InputError(f"{where}: got null in {' or '.join(names)}; expected a value in every record")
         raise create_layout_error(where, row, reads_records=True, mapped=self._matcher.mapped)
 
@@ -205,13 +205,19 @@ def _iter_unused(value: Any, used: Collection[Location], location: Location = ()
     """Yield the dotted names of the parts of a row that hold text or lists, and are outside the ``used`` locations."""
     if location in used:
         return
-    if any(one[: len(location)] == location for one in used):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+    entered = {one[len(location)] for one in used if one[: len(location)] == location}
+    if entered and isinstance(value, dict):
+        for key, inner in value.items():
             yield from _iter_unused(inner, used, (*location, key))
+    elif entered:
+        for index in entered:
+            yield from _iter_unused(value[index], used, (*location, index))
+        if len(value) > len(entered):
+            yield f"{format_location(location)} (other elements)"
     elif isinstance(value, str | list | dict) and value:
         is_prose = isinstance(value, str) and len(value) >= _MIN_PROSE_CHARS and not re.fullmatch(r"[!-~]+", value)
         if is_prose or location[-1] not in IDENTIFYING_FIELDS:
-            yield ".".join(map(str, location))
+            yield format_location(location)
 
 
 def _check_text_role(role: str, name: str, value: Any, where: str) -> None:
