@@ -171,7 +171,10 @@ def test_standard_names_need_no_mapping_in_an_arrow_file(tmp_path):
 def test_validation_file_needs_the_mapped_or_the_standard_names(tmp_path):
     write(tmp_path / "train.jsonl", [ROW])
     write(tmp_path / "val.jsonl", [{"prompt": "q", "completion": "a"}])
-    assert summarize(load(f"file:{tmp_path}", QA).validation[0]) == "u:q a:a"
+    records = load(f"file:{tmp_path}", QA)
+    assert summarize(records.validation[0]) == "u:q a:a"
+    (note,) = records.notes
+    assert "val.jsonl, line 1" in note
     write(tmp_path / "val.jsonl", [{"question": "q", "completion": "a"}])
     with pytest.raises(InputError, match=r"val\.jsonl, line 1.*'answer'.*workload\.fields\.completion"):
         load(f"file:{tmp_path}", QA)

@@ -56,10 +56,14 @@ class RoleValue(NamedTuple):
 
 
 class RoleValues(NamedTuple):
-    """The values of a row by role. ``required`` is in the layout's order, and ``optional`` omits nulls."""
+    """The values of a row by role. ``required`` is in the layout's order, and ``optional`` omits nulls.
+
+    ``ignores_mapping`` is true for a row that has a standard layout instead of the required fields that are mapped.
+    """
 
     required: dict[str, RoleValue]
     optional: dict[str, RoleValue]
+    ignores_mapping: bool
 
 
 class LayoutMatcher:
@@ -93,18 +97,25 @@ class LayoutMatcher:
         found = self._locate_mapped(row, where)
         taken = {one.location[0] for one in found.values()}
         free = {key: x for key, x in row.items() if key not in taken and x is not None}
+        values = {role: one for role, one in found.items() if one.value is not None}
         needed = [role for role in self.mapped if role in _REQUIRED_ROLES]
         missing = [role for role in needed if role not in found]
         # A corpus may also have rows in a standard layout, for example in its validation file.
-        for layout in _STANDARD_LAYOUTS if needed and missing == needed else self._layouts:
-            values = {role: one for role, one in found.items() if one.value is not None}
+        ignores_mapping = bool(needed) and missing == needed
+        for layout in _STANDARD_LAYOUTS if ignores_mapping else self._layouts:
+            required = {}
             for role in layout.required:
-                if (missing == needed or role not in needed) and (key := find_key(role, free)):
-                    values[role] = RoleValue((key,), free[key])
-            if all(role in values for role in layout.required):
-                required = {role: values.pop(role) for role in layout.required}
+                if role in values:
+                    required[role] = values[role]
+                elif (ignores_mapping or role not in needed) and (key := find_key(role, free)):
+                    required[role] = RoleValue((key,), free[key])
+                else:
+                    break
+            else:
                 unmapped = (role for role in layout.optional if role not in self._fields and role not in required)
-                return RoleValues(required, values | {x: RoleValue((x,), free[x]) for x in unmapped if x in free})
+                optional = {role: RoleValue((role,), free[role]) for role in unmapped if role in free}
+                optional |= {role: one for role, one in values.items() if role not in required}
+                return RoleValues(required, optional, ignores_mapping)
         if missing:
             raise self.create_missing_error(missing[0], list(row), where)
         return None

@@ -146,6 +146,7 @@ class _RecordParser:
         self._field = field
         self._matcher = LayoutMatcher(field, fields)
         self._names: dict[str, None] = {}
+        self._unmapped_rows: list[str] = []
         self._unused: set[str] = set()
         self._open_roles: set[str] = set()
         self._filled_roles = set(fields or ())
@@ -167,22 +168,35 @@ class _RecordParser:
                 "expected an input only with a prompt that is a string, and a history of messages or of [prompt, "
                 "response] pairs"
             )
+        self._track_fields(row, roles, optional, where)
         required = [one.location for one in roles.required.values()]
-        used = [*required, *(one.location for role, one in roles.optional.items() if role not in optional)]
-        self._names |= dict.fromkeys(row)
-        self._unused.update(_iter_unused(row, used))
-        self._filled_roles.update(roles.optional)
-        if isinstance(record.example, Conversation):
-            self._open_roles.update(("system", "history", "input") if len(required) == 2 else ("system", "history"))
         others = {key: x for key, x in row.items() if x is not None and (key,) not in required}
         return record._replace(fields={"file": file.name, "folder": file.name.split("/")[0]} | others)
 
     def review_fields(self, spec: str) -> tuple[str, ...]:
-        """Return a note about the fields that were not used. Raise InputError if no row had a mapped field."""
+        """Return notes about the fields that were not used. Raise InputError if no row had a mapped field."""
         for role in self._matcher.mapped:
             if self._names and role not in self._matcher.seen:
                 raise self._matcher.create_missing_error(role, list(self._names), f"corpus {spec!r}")
-        return note_unused_fields(self._unused, self._open_roles - self._filled_roles)
+        notes = note_unused_fields(self._unused, self._open_roles - self._filled_roles)
+        if rows := self._unmapped_rows:
+            note = f"{len(rows):,} records lack the fields in workload.fields, and are read by their standard names"
+            notes += (f"{note} (first: {rows[0]})",)
+        return notes
+
+    def _track_fields(self, row: dict[str, Any], roles: RoleValues, unused_roles: Collection[str], where: str) -> None:
+        used = [one.location for role, one in (roles.required | roles.optional).items() if role not in unused_roles]
+        for key, value in row.items():
+            if (key,) not in used:
+                self._unused.update(_iter_unused(value, used, (key,)))
+        self._names |= dict.fromkeys(row)
+        self._filled_roles.update(roles.optional)
+        if len(roles.required) > 1:
+            self._open_roles.add("input")
+        if "input_ids" not in roles.required and self._field == DEFAULT_TEXT_FIELD:
+            self._open_roles.update(("system", "history"))
+        if roles.ignores_mapping:
+            self._unmapped_rows.append(where)
 
     def _match(self, row: Any, where: str) -> RoleValues:
         if not isinstance(row, dict):
@@ -201,8 +215,8 @@ def _fill_nulls(row: dict[str, Any]) -> dict[str, Any]:
     return {key: "" if x is None else _fill_nulls(x) if isinstance(x, dict) else x for key, x in row.items()}
 
 
-def _iter_unused(value: Any, used: Collection[Location], location: Location = ()) -> Iterator[str]:
-    """Yield the dotted names of the parts of a row that hold text or lists, and are outside the ``used`` locations."""
+def _iter_unused(value: Any, used: Collection[Location], location: Location) -> Iterator[str]:
+    """Yield the dotted names of the parts of a field that hold text or lists, outside the ``used`` locations."""
     if location in used:
         return
     entered = {one[len(location)] for one in used if one[: len(location)] == location}
