@@ -20,13 +20,13 @@ class OneSiteTimes(NamedTuple):
 
     Attributes:
         settings: the timing settings on that site.
-        simulate: returns the seconds under a modified copy of ``settings``.
+        estimate: returns the seconds under a modified copy of ``settings``.
     """
 
     workers: int
     seconds: Column
     settings: Any = None
-    simulate: Callable[[Any], Column] | None = None
+    estimate: Callable[[Any], Column] | None = None
 
 
 class OneSiteReference(NamedTuple):

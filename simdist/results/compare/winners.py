@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 
 from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.fastest_ranges import FastestRange
@@ -66,12 +67,35 @@ def name_winner(comparison: Comparison, fastest: FastestRange) -> str:
     return join_labels(fastest.labels, "or", 3)
 
 
+def _list_orders(comparison: Comparison) -> dict[tuple[str, ...], tuple[float, ...]]:
+    """Return each sequence of winners that results from breaking the ties in some way, with its crossovers."""
+    orders: dict[tuple[str, ...], tuple[float, ...]] = {(): ()}
+    for fastest in list_winners(comparison):
+        extended = {}
+        for (order, starts), label in product(orders.items(), fastest.labels):
+            if order[-1:] == (label,):
+                extended[order] = starts
+            else:
+                extended[(*order, label)] = (*starts, fastest.low)
+        orders = extended
+    return {order: starts[1:] for order, starts in orders.items()}
+
+
+def _measure_shift(comparison: Comparison, other: Comparison) -> float | None:
+    """Return the largest factor by which a crossover moves, or None if the winners or their order change."""
+    stated = _list_orders(comparison)
+    varied = _list_orders(other)
+    if not (shared := stated.keys() & varied.keys()):
+        return None
+    order = min(sorted(shared), key=len)
+    ratios = [after / before for before, after in zip(stated[order], varied[order], strict=True)]
+    # Without ranges, the limits are only the simulated bandwidths.
+    return max([1.0, *ratios, *(1 / ratio for ratio in ratios)]) if comparison.ranges else 1.0
+
+
 def winners_hold(comparison: Comparison, other: Comparison) -> bool:
-    """Return whether ``other`` has the same winners in the same order. A winner that ties with another still holds."""
-    stated = list_winners(comparison)
-    varied = list_winners(other)
-    pairs = zip(stated, varied, strict=False)
-    return len(stated) == len(varied) and all({*before.labels} & {*after.labels} for before, after in pairs)
+    """Return whether ``other`` has the same winners in the same order. A tie that forms or breaks changes nothing."""
+    return _measure_shift(comparison, other) is not None
 
 
 def describe_alternatives(comparison: Comparison) -> str:
@@ -81,8 +105,8 @@ def describe_alternatives(comparison: Comparison) -> str:
     for alternative in comparison.alternatives:
         if (other := alternative.comparison) is None:
             continue
-        if winners_hold(comparison, other):
-            holding[alternative.name] = _measure_shift(comparison.ranges, other.ranges)
+        if (shift := _measure_shift(comparison, other)) is not None:
+            holding[alternative.name] = shift
         else:
             names = [name_winner(other, fastest) for fastest in list_winners(other)]
             overturning.append(f"{alternative.name} ({'only ' * (len(names) == 1)}{', then '.join(names)})")
@@ -97,12 +121,6 @@ def describe_alternatives(comparison: Comparison) -> str:
         moved = f"; crossovers move by up to {shift:.2g}×" if shift >= _MIN_SHIFT else ""
         sentences.append(f"{subject} hold{'s' * is_single} {join_words([*holding])}{moved}.")
     return " ".join([*sentences, *_describe_untested(comparison.alternatives)])
-
-
-def _measure_shift(stated: Sequence[FastestRange], varied: Sequence[FastestRange]) -> float:
-    """Return the largest factor by which a crossover moves in either direction."""
-    ratios = [after.high / before.high for before, after in zip(stated, varied, strict=True)]
-    return max([1.0, *ratios, *(1 / ratio for ratio in ratios)])
 
 
 def _describe_untested(alternatives: Sequence[Alternative]) -> list[str]:

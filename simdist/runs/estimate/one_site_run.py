@@ -53,7 +53,8 @@ def plan_one_site(scenario: Scenario) -> OneSiteTimes:
         if recorded.bottleneck_bytes_per_step:
             raise InputError("the links within a site are slow links too")
         if recorded.memory.fits():
-            return OneSiteTimes(alone.workers, steps.simulate_ends(alone), alone, steps.simulate_ends)
+            seconds = steps.simulate_times(alone)[0]["simulated_seconds"]
+            return OneSiteTimes(alone.workers, seconds, alone, steps.estimate_ends)
     raise InputError(
         f"the run does not fit one site, where it needs {format_size(recorded.memory.reserved())} per worker"
     )

@@ -59,7 +59,7 @@ def simulate_one_site(run: Run, conditions: Conditions) -> OneSiteTimes | None:
     replayed = steps.replay(alone, traced=False)
     if replayed.count_link_bytes():
         raise InputError("the links within a site are slow links too")
-    return OneSiteTimes(len(site), replayed.columns["simulated_seconds"], alone, steps.simulate_ends)
+    return OneSiteTimes(len(site), replayed.columns["simulated_seconds"], alone, steps.estimate_ends)
 
 
 def _compresses(log: EventLog) -> bool:

@@ -46,16 +46,17 @@ class _Variation(NamedTuple):
         return {} if value is None else {self.key: value}
 
 
-def list_alternatives(comparison: Comparison, simulator: RunSimulator) -> list[Alternative]:
+def list_alternatives(comparison: Comparison) -> list[Alternative]:
     """Return the comparison with and without overlap, at both ends of the compute range and at a long latency.
 
     An assumption is left out if the runs already have it, or if it is what they compare.
     """
+    simulator = RunSimulator(estimates=True)
     settings = {}
     for method in comparison.shown:
         try:
             for run in method.runs:
-                simulator.read_recording(run)
+                simulator.load_recording(run)
                 settings[run] = simulator.read_settings(run)
         except InputError as error:
             if comparison.lacks_losses or method.label in comparison.reaching:
@@ -133,9 +134,9 @@ def _apply(
                     steps[run] = simulator.simulate_curve(run, changes[run], common)
                 else:
                     own[run] = simulator.simulate(run, changes[run])
-            if (times := alone.get(method.label)) and times.simulate:
+            if (times := alone.get(method.label)) and times.estimate:
                 settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
-                alone[method.label] = times._replace(seconds=times.simulate(settings))
+                alone[method.label] = times._replace(seconds=times.estimate(settings))
         except InputError as error:
             return Alternative(variation.name, {}, None, _explain(method, error))
     varied = replace(comparison, timings=Timings(steps, common, own), alone=alone)

@@ -81,7 +81,7 @@ def build_comparison(
             asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
         usual = [
             one
-            for one in list_alternatives(comparison, simulator)
+            for one in list_alternatives(comparison)
             if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
         ]
         return replace(comparison, alternatives=[*asked, *usual])

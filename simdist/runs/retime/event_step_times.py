@@ -12,10 +12,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 
+import numpy as np
+
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, WaveOps
 from simdist.communication.event_log import EventLog
 from simdist.engines.event.step_replay import drop_diagnostics
 from simdist.errors import InputError
+from simdist.results.io.schemas import Column
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.recording import ReplayOptions
@@ -133,6 +136,17 @@ class EventStepTimes:
 
     def step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean simulated seconds per step under the given timing settings."""
+        ends = self._simulate_window(conditions)
+        return self._mean(ends[self._warm_up], ends[-1])
+
+    def estimate_ends(self, conditions: HasTimingConfig) -> Column:
+        """Return the cumulative seconds of all steps, in which those after the warm-up repeat: [steps]."""
+        durations = np.diff(self._simulate_window(conditions))
+        repeated = np.resize(durations[self._warm_up :], self._steps - self._warm_up)
+        return np.cumsum([*durations[: self._warm_up], *repeated])
+
+    def _simulate_window(self, conditions: HasTimingConfig) -> list[float]:
+        """Return zero and the time at which each simulated step ends."""
         replayed = replay(
             self._recording,
             conditions,
@@ -144,7 +158,7 @@ class EventStepTimes:
         ends = [0.0, *replayed.columns["simulated_seconds"]]
         if len(ends) <= self.simulated_steps:
             raise InputError(f"program.json is damaged: it has fewer than {self._steps} steps; run the scenario again")
-        return self._mean(ends[self._warm_up], ends[-1])
+        return ends
 
 
 def _count_amounts(wave: WaveOps) -> tuple[float, int]:

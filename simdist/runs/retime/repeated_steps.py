@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from simdist.communication.descriptors import StepOps
+from simdist.communication.event_log import EventLog
 from simdist.results.io.operation_log import Recording
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.repetition import Repetition
@@ -48,9 +49,12 @@ class RepeatedSteps:
         """Return the time columns of all steps, and the number of steps that they are estimated from, if not exact."""
         return self._extend_times(conditions, self._build_simulator(conditions))
 
-    def simulate_ends(self, conditions: HasTimingConfig) -> Column:
-        """Return the cumulative seconds at the end of each step: [steps]."""
-        return self.simulate_times(conditions)[0]["simulated_seconds"]
+    def estimate_ends(self, conditions: HasTimingConfig) -> Column:
+        """Return the cumulative seconds of all steps: [steps]. An event-driven run repeats its recorded cycle."""
+        if not isinstance(self.recording.stored, EventLog):
+            return self.simulate_times(conditions)[0]["simulated_seconds"]
+        replayed = replay(self.recording, conditions, shortcuts=True, shared=self._cache.get(conditions))
+        return self.repetition.expand_totals(np.array(replayed.columns["simulated_seconds"]))
 
     def estimate_step_seconds(self, conditions: HasTimingConfig) -> float:
         """Return the mean seconds per step from the recorded steps alone, for searches over many networks."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeAlias
+
+import numpy as np
 
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
@@ -16,26 +18,37 @@ from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
-from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 
 #: An event-driven run with more waves over all workers is not retimed, because each bandwidth would take seconds.
 MAX_WAVES = 200_000
+#: The same for the simulated part of an estimate, of which a report needs about twenty for each method.
+MAX_ESTIMATED_WAVES = 20_000
+
+#: The time columns of a run, and the number of steps that they are estimated from, if they are not exact.
+_Times: TypeAlias = "tuple[Mapping[str, Column], int | None]"
 
 
 class RunSimulator:
     """Retimes runs without writing anything. Runs with equal recordings, as seeds often are, share simulations.
 
     Every method raises InputError if the run cannot be retimed.
+
+    Args:
+        estimates: whether the first cycles of an event-driven run stand for its other steps, as in a search over
+            bandwidths. The result is scaled to the run's known times, and only ``simulated_seconds`` follows the
+            overrides.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, estimates: bool = False) -> None:
+        self._estimates = estimates
         self._settings: dict[Run, Conditions] = {}
         self._keys: dict[Run, Hashable] = {}
-        self._recordings: dict[Hashable, RepeatedSteps] = {}
-        self._times: dict[tuple[Hashable, str], tuple[dict[str, Column], int | None]] = {}
+        self._recordings: dict[Hashable, Callable[[Conditions], _Times]] = {}
+        self._times: dict[tuple[Hashable, str], _Times] = {}
 
     def read_settings(self, run: Run) -> Conditions:
         """Return the timing settings under which a run is shown."""
@@ -43,16 +56,32 @@ class RunSimulator:
             self._settings[run] = read_shown_config(run)
         return self._settings[run]
 
-    def read_recording(self, run: Run) -> RepeatedSteps:
-        """Return the recorded steps of a run, or of its longest budget."""
-        return self._recordings[self._identify(run)]
-
     def simulate(self, run: Run, changes: Mapping[str, Any]) -> StepColumns:
         """Return a run's columns with the times under the overrides ``changes``."""
         if run.budgets:
             ends = [self.simulate(budget, changes)["simulated_seconds"] for budget in run.budgets]
             return {**run.steps, "simulated_seconds": merge_totals(ends)}
-        return {**run.steps, **self._simulate(run, changes)[0]}
+        columns, sample = self._simulate(run, changes)
+        if self._estimates and sample is not None:
+            bias = self._measure_bias(run, changes.get("network.bandwidth"))
+            columns = {"simulated_seconds": columns["simulated_seconds"] / bias}
+        return {**run.steps, **columns}
+
+    def _measure_bias(self, run: Run, rate: float | None) -> Column:
+        """Return the ratio of estimated to known times under the run's own settings, near a bandwidth: [steps].
+
+        Workers that drift apart, as in gossip, make later steps a tenth slower than the first.
+        """
+        if rate is None:
+            known = run.steps["simulated_seconds"]
+            estimated = self._simulate(run, {})[0]["simulated_seconds"]
+        else:
+            stored = list_bandwidths(run)
+            near = _find_neighbors([*stored], rate)
+            known = _interpolate({one: stored[one]["simulated_seconds"] for one in near}, rate)
+            estimates = {one: self._simulate(run, {"network.bandwidth": one})[0]["simulated_seconds"] for one in near}
+            estimated = _interpolate(estimates, rate)
+        return np.asarray(np.divide(estimated, known, out=np.ones(len(known)), where=estimated * known > 0))
 
     def simulate_curve(self, run: Run, changes: Mapping[str, Any], rates: Sequence[float]) -> dict[float, StepColumns]:
         """Return bandwidth -> a run's columns, of which only ``simulated_seconds`` follows the overrides.
@@ -66,13 +95,7 @@ class RunSimulator:
             return float(ends[rate][-1])
 
         BandwidthCurve(simulate_duration).tabulate(rates)
-        known = sorted(ends)
-        for rate in {*rates} - {*known}:
-            above = bisect(known, rate)
-            low, high = known[above - 1 : above + 1]
-            share = (1 / rate - 1 / high) / (1 / low - 1 / high)
-            ends[rate] = ends[high] + share * (ends[low] - ends[high])
-        return {rate: {**run.steps, "simulated_seconds": ends[rate]} for rate in rates}
+        return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate)} for rate in rates}
 
     def add_bandwidths(self, run: Run, rates: Sequence[float]) -> Run:
         """Return the run with a retiming at each of ``rates``."""
@@ -83,34 +106,65 @@ class RunSimulator:
             added.append(Retiming(run.path, rate, conditions, {**run.steps, **columns}, estimated_from_steps=sample))
         return replace(run, retimed=tuple(sorted((*run.retimed, *added), key=lambda one: one.bandwidth)))
 
-    def _simulate(self, run: Run, changes: Mapping[str, Any]) -> tuple[dict[str, Column], int | None]:
-        recording = self._identify(run)
+    def _simulate(self, run: Run, changes: Mapping[str, Any]) -> _Times:
+        recording = self.load_recording(run)
         with reject_time_overflow(run.path):
             settings = override(self.read_settings(run), changes)
             key = (recording, repr(settings))  # settings may contain unhashable lists
             if key not in self._times:
-                self._times[key] = self._recordings[recording].simulate_times(settings)
+                self._times[key] = self._recordings[recording](settings)
         if len(self._times[key][0]["simulated_seconds"]) != len(run.steps["step"]):
             raise InputError("its recording does not match its steps")
         return self._times[key]
 
-    def _identify(self, run: Run) -> Hashable:
+    def load_recording(self, run: Run) -> Hashable:
         """Load a run's recording, and return a key that is equal for equal recordings."""
         if run in self._keys:
             return self._keys[run]
         file = run.path / "program.json"
         if not file.is_file():
-            raise InputError("it has no recording, as its losses depend on timing or it did not finish")
+            raise InputError("it has no recording of its steps" if run.finished else "it did not finish")
         if run.summary.get("mesh_changes"):
             raise InputError("it was resumed on another mesh")
         settings = self.read_settings(run)
         digest = hashlib.sha256(file.read_bytes()).digest()
         key = (digest, settings.mesh.shape, get_repetition(run.summary), run.summary.get("steps"))
         if key not in self._recordings:
-            steps = read_repeated_steps(run.path, settings, run.summary)
-            log = steps.recording.stored
-            if isinstance(log, EventLog) and sum(map(len, log.wave_indices)) > MAX_WAVES:
-                raise InputError("it is too large to retime within a report")
-            self._recordings[key] = steps
+            self._recordings[key] = self._open_recording(run, settings)
         self._keys[run] = key
         return key
+
+    def _open_recording(self, run: Run, settings: Conditions) -> Callable[[Conditions], _Times]:
+        steps = read_repeated_steps(run.path, settings, run.summary)
+        log = steps.recording.stored
+        if not isinstance(log, EventLog):
+            return steps.simulate_times
+        too_large = InputError("it is too large to retime within a report")
+        if not self._estimates:
+            if sum(map(len, log.wave_indices)) > MAX_WAVES:
+                raise too_large
+            return steps.simulate_times
+        is_repeated = bool(steps.repetition.added_steps)
+        # On links whose rates vary over time, early steps do not represent later ones.
+        exact = is_repeated or settings.network.network(settings.workers).varies
+        times = EventStepTimes(log, steps.recording.count_steps(), exact, settings.mesh.stages, run.launched)
+        if times.count_simulated_waves(settings) > MAX_ESTIMATED_WAVES:
+            raise too_large
+        estimate = steps.estimate_ends if is_repeated else times.estimate_ends
+        return lambda conditions: ({"simulated_seconds": estimate(conditions)}, times.simulated_steps)
+
+
+def _find_neighbors(rates: Sequence[float], rate: float) -> Sequence[float]:
+    """Return ``rate`` if it is among the ascending ``rates``, and otherwise the nearest on each side that has one."""
+    above = bisect(rates, rate)
+    return [rate] if rate in rates else rates[max(0, above - 1) : above + 1]
+
+
+def _interpolate(ends: Mapping[float, Column], rate: float) -> Column:
+    """Return the times at a bandwidth, linear in 1 / bandwidth between those of its neighbors in ``ends``."""
+    near = _find_neighbors(sorted(ends), rate)
+    if len(near) == 1:
+        return ends[near[0]]
+    low, high = near
+    share = (1 / rate - 1 / high) / (1 / low - 1 / high)
+    return ends[high] + share * (ends[low] - ends[high])

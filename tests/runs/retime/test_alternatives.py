@@ -7,14 +7,19 @@ import numpy as np
 import pytest
 
 import simdist
+from simdist.errors import InputError
 from simdist.results.compare.comparison import Alternative, compare
 from simdist.results.compare.one_site import OneSiteTimes
-from simdist.results.compare.winners import describe_alternatives, list_winners
+from simdist.results.compare.winners import describe_alternatives, list_winners, winners_hold
+from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.headline import state_conclusion
 from simdist.results.reporting.html_report import build_report_data
+from simdist.runs.retime import event_step_times, run_simulator
 from simdist.runs.retime.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
+from simdist.runs.retime.run_simulator import RunSimulator
 from tests.results import conftest
 from tests.results.reporting.planned_runs import plan_run
+from tests.schedules.test_invariants import configure
 
 write_run = conftest.write_run
 RATES = [1e6, 1e7, 1e8, 1e9, 1e10]
@@ -151,3 +156,30 @@ def test_runs_on_their_own_bandwidths_have_a_winner_without_limits(write_run, tm
     write_run("b", optimizer="dion", bandwidth=1e9)
     [winner] = list_winners(compare([tmp_path]))
     assert (winner.labels, math.isnan(winner.low)) == (("Dion",), True)
+
+
+@pytest.mark.parametrize("other", [{"sent": 1e5}, {"flop_seconds": 0.02}])
+def test_breaking_a_tie_overturns_nothing(write_run, tmp_path, other):
+    for folder, options in (("stated", {}), ("varied", other)):
+        write_run(f"{folder}/a", retimed=RATES)
+        write_run(f"{folder}/b", optimizer="dion", retimed=RATES, **options)
+    assert winners_hold(compare([tmp_path / "stated"]), compare([tmp_path / "varied"]))
+
+
+def test_estimates_of_an_event_driven_run_follow_its_retimings(tmp_path, monkeypatch):
+    monkeypatch.setattr(event_step_times, "SIMULATED_REQUESTS", 40)
+    scenario = configure("gossip", steps=24, mesh={"replicas": 4, "shards": 1}, compute={"speeds": {0: 0.5}})
+    trained = simdist.run(scenario, tmp_path / "run", progress=False, retime={"network.bandwidth": [1e5, 1e7]})
+    [run] = find_runs([trained.folder])
+    simulator = RunSimulator(estimates=True)
+    # The known times are reproduced, however they differ from those of the first steps.
+    slower = replace(run, steps={**run.steps, "simulated_seconds": 1.2 * run.steps["simulated_seconds"]})
+    assert simulator.simulate(slower, {})["simulated_seconds"] == pytest.approx(slower.steps["simulated_seconds"])
+    changes = {"network.latency": 0.01, "network.bandwidth": 1e6}
+    [exact] = trained.retime(changes)
+    assert simulator.simulate(run, changes)["simulated_seconds"] == pytest.approx(
+        [*exact.steps.simulated_seconds], rel=0.02
+    )
+    monkeypatch.setattr(run_simulator, "MAX_ESTIMATED_WAVES", 10)
+    with pytest.raises(InputError):
+        RunSimulator(estimates=True).load_recording(run)
