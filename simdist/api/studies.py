@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.api.dataframes import frame_from_rows
 from simdist.api.results import Run, Study
-from simdist.api.training import StrPath, api_call_context, normalize_grid, open_progress_board, to_output_folder
-from simdist.results.io.output_folder import create_unique_folder
+from simdist.api.training import StrPath, api_call_context, choose_output_folder, normalize_grid, open_progress_board
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.tuning_file import read_tunings
 from simdist.runs.estimate.site_specs import Cluster
@@ -87,8 +86,7 @@ def tune(
         method_overrides = validate_settings(
             Sweep, {"base": base, "methods": methods or {base.label or base.name: {}}}
         ).methods
-        folder = to_output_folder(out) or create_unique_folder(Path("runs") / f"{base.name}-tuning")
-        with open_progress_board(progress) as board:
+        with choose_output_folder(out, f"{base.name}-tuning") as folder, open_progress_board(progress) as board:
             publish = Exporter(track, board.warn_once)
             run_tuning(
                 base,
@@ -156,12 +154,10 @@ def study(
             resolved = load_study(str(settings), quick=quick)
             existing_folder = find_study_folder(str(settings), quick=quick)
         resolved = override_study(resolved, {}, placement, networks)
-        folder = to_output_folder(out) or existing_folder or create_unique_folder(Path("runs") / resolved.name)
         publish = Exporter(track, board.warn_once)
-        outcomes = run_study(resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish)
-    return Study(
-        [
-            Run(read_run(folder / "runs" / outcome.point.name), asked=True, retime=resolved.networks)
-            for outcome in outcomes
-        ]
-    )
+        with choose_output_folder(existing_folder if out is None else out, resolved.name) as folder:
+            outcomes = run_study(
+                resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
+            )
+    records = [read_run(folder / "runs" / outcome.point.name) for outcome in outcomes]
+    return Study([Run(record, asked=True, retime=resolved.networks) for record in records])

@@ -11,7 +11,7 @@ from simdist.api.results import Run, Study
 from simdist.errors import InputError, RunError
 from simdist.files.import_trust import block_bundled_imports
 from simdist.files.remote import is_url
-from simdist.machine.signals import reset_interrupt_state
+from simdist.machine.signals import handle_signals
 from simdist.machine.terminal import print_notice
 from simdist.registry import reject_during_import
 from simdist.results.io.output_folder import create_unique_folder
@@ -60,7 +60,8 @@ def run(
 ) -> Run:
     """Train a scenario once, counting the bytes sent and simulating the time taken.
 
-    Ctrl-C or a notebook's stop button finishes the current step and saves the run, which :func:`resume` can continue.
+    Ctrl-C, SIGTERM or a notebook's stop button finishes the current step, saves the run and raises
+    ``KeyboardInterrupt``, even in the last step. :func:`resume` continues the run.
 
     Args:
         scenario: a scenario, or the path of a Python file that defines ``scenario()``, a YAML file or a run folder.
@@ -238,10 +239,10 @@ def sweep(
         from simdist.runs.sweep.runner import expand_sweep, run_sweep
         from simdist.tracking.exporter import Exporter
 
-        folder = to_output_folder(out) or create_unique_folder(Path("runs") / resolved.name)
         scenarios = [point.scenario for point in expand_sweep(resolved)]
         count_networks(scenarios, networks)
         with (
+            choose_output_folder(out, resolved.name) as folder,
             open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out,
             open_progress_board(progress) as board,
         ):
@@ -273,11 +274,10 @@ def normalize_grid(over: Mapping[str, Iterable[Any]], argument: str = "over") ->
 
 @contextmanager
 def api_call_context(what: str, source: object, asked: Any, trust: bool) -> Iterator[None]:
-    """Wrap an API call: restrict untrusted imports as the CLI does, forget any earlier Ctrl-C, and restore state."""
+    """Wrap an API call: restrict untrusted imports and handle signals as the CLI does, and restore state."""
     reject_during_import(f"simdist.{what}()")
-    reset_interrupt_state()
     imports = block_bundled_imports(source, asked, trust) if isinstance(source, str | Path) else nullcontext()
-    with imports, preserve_user_state():
+    with handle_signals(), imports, preserve_user_state():
         # A resumed run reports a changed numerics revision itself.
         if isinstance(source, str | Path) and what != "resume":
             warn_of_rerun(source)
@@ -287,6 +287,18 @@ def api_call_context(what: str, source: object, asked: Any, trust: bool) -> Iter
 def open_progress_board(progress: bool) -> AbstractContextManager[SweepObserver]:
     """Return a context manager for a multi-run progress display, which is silent if ``progress`` is False."""
     return SweepProgress() if progress else nullcontext(SweepObserver())
+
+
+@contextmanager
+def choose_output_folder(out: StrPath | None, name: str) -> Iterator[Path]:
+    """Yield ``out``, or a new ``runs/NAME``. An interruption then names it, since a repeated call would not find it."""
+    folder = to_output_folder(out) or create_unique_folder(Path("runs") / name)
+    try:
+        yield folder
+    except KeyboardInterrupt as error:
+        if out is not None:
+            raise
+        raise KeyboardInterrupt(f"{str(error) or 'interrupted'}\nto resume, pass out={str(folder)!r}") from None
 
 
 def to_output_folder(out: StrPath | None) -> Path | None:

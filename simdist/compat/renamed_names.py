@@ -415,12 +415,9 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.machine.safe_stdio": {"check_answer": "check_stdout_complete", "print_patiently": "install_safe_streams"},
     "simdist.machine.signals": {
         "ECHO_SECONDS": "DUPLICATE_SIGNAL_SECONDS",
-        "Interruption": "DeferredInterrupt",
-        "begin_anew": "reset_interrupt_state",
         "hear": "install_signal_handlers",
         "hear_no_more": "ignore_signals",
         "leave": "exit_immediately",
-        "unless_stopped": "abort_if_interrupted",
     },
     "simdist.machine.tempdirs": {"OWNER": "MARKER_FILE", "keep": "keep_tempdir", "own_folder": "locked_tempdir"},
     "simdist.named_config": {

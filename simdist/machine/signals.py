@@ -1,24 +1,21 @@
 """Graceful handling of Ctrl-C, SIGTERM and SIGHUP.
 
-On the first signal, a run finishes its step and saves, and other commands clean up. A second signal stops the process
-immediately. Signals that are ignored at startup stay ignored, such as SIGHUP under nohup and SIGINT in a shell's
-background jobs.
+The first signal is recorded as a request to stop, which stays pending until the command or Python call has ended. It
+raises KeyboardInterrupt at once, unless a run defers it to finish its step and save. A second signal is never deferred.
+Signals that are ignored at startup stay ignored, such as SIGHUP under nohup and SIGINT in a shell's background jobs.
 """
 
 from __future__ import annotations
 
-import functools
 import os
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
-from typing import Any, NoReturn, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import NoReturn
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Signals within this many seconds count as one: `timeout`, `make` and others forward signals that this process has
@@ -26,37 +23,97 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DUPLICATE_SIGNAL_SECONDS = 0.1
 
 
-class _InterruptState:
-    """Process-wide interruption state.
+class _InterruptState(threading.local):
+    """The request to stop. Python runs signal handlers in the main thread, so other threads never see one.
 
     Attributes:
-        wanted: whether a run has received a request to stop.
-        begun: whether a KeyboardInterrupt is already propagating.
+        owns_process: whether the process runs a single command, so that a second signal may end it.
+        notify: while signals are deferred, the function that acknowledges one.
+        received_at: the monotonic time of the latest signal in seconds, or None if there was none.
+        raised: whether a KeyboardInterrupt has been raised for it.
     """
 
-    wanted = False
-    begun = False
-    _last = -1.0
+    def __init__(self) -> None:
+        self.reset()
 
-    def is_echo(self) -> bool:
-        """Record a signal and return whether it followed the previous one so quickly that it counts as a duplicate."""
-        last, self._last = self._last, time.monotonic()
-        return last >= 0 and self._last < last + DUPLICATE_SIGNAL_SECONDS
-
-
-_ending = _InterruptState()
+    def reset(self) -> None:
+        self.owns_process = False
+        self.notify: Callable[[str], None] | None = None
+        self.received_at: float | None = None
+        self.raised = False
 
 
-def reset_interrupt_state() -> None:
-    """Clear any earlier stop request, for long-lived processes such as notebook kernels."""
-    _ending.wanted = _ending.begun = False
+_state = _InterruptState()
 
 
 def install_signal_handlers() -> None:
     """Install handlers that treat SIGTERM and SIGHUP like Ctrl-C, for a process that runs a single command."""
+    _state.owns_process = True
     for number in SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, _interrupt)
+            signal.signal(number, _on_signal)
+
+
+@contextmanager
+def handle_signals() -> Iterator[None]:
+    """End the context with KeyboardInterrupt if a signal arrives in it, even if its body catches or defers the signal.
+
+    The outermost context of a Python call replaces the program's handlers, and forgets the request when it ends.
+    """
+    with ExitStack() as restore:
+        handlers = {number: signal.getsignal(number) for number in SIGNALS}
+        if _on_signal not in handlers.values() and threading.current_thread() is threading.main_thread():
+            _state.reset()
+            restore.callback(_state.reset)
+            for number, handler in handlers.items():
+                # None means a handler installed by C code, which could not be restored.
+                if handler not in (signal.SIG_IGN, None):
+                    restore.callback(signal.signal, number, handler)
+                    signal.signal(number, _on_signal)
+        try:
+            yield
+        except Exception as error:
+            # A loop that skips failed runs must stop too.
+            raise_if_interrupted(f"interrupted; {error}")
+            raise
+        raise_if_interrupted()
+
+
+@contextmanager
+def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator[None]:
+    """Within :func:`handle_signals`, let the first signal only call ``notify`` with its name instead of raising."""
+    with _set_deferral(notify):
+        yield
+
+
+@contextmanager
+def allow_signals() -> Iterator[None]:
+    """Suspend :func:`defer_signals` for work that can take long and has nothing to save. A pending signal raises."""
+    with _set_deferral(None):
+        raise_if_interrupted()
+        yield
+
+
+@contextmanager
+def _set_deferral(notify: Callable[[str], None] | None) -> Iterator[None]:
+    outer = _state.notify
+    try:
+        _state.notify = notify
+        yield
+    finally:
+        _state.notify = outer
+
+
+def is_interrupted() -> bool:
+    """Return whether a signal has asked the current command or Python call to stop."""
+    return _state.received_at is not None
+
+
+def raise_if_interrupted(*message: str) -> None:
+    """Raise ``KeyboardInterrupt(*message)`` if a signal has asked the current command or Python call to stop."""
+    if is_interrupted():
+        _state.raised = True
+        raise KeyboardInterrupt(*message)
 
 
 def ignore_signals() -> None:
@@ -77,23 +134,23 @@ def exit_immediately(status: int) -> NoReturn:
     os._exit(status)
 
 
-def _interrupt(number: int, frame: FrameType | None) -> None:
-    if _record_signal(number):
+def _on_signal(number: int, frame: FrameType | None) -> None:
+    if number == signal.SIGHUP:
+        _detach_from_terminal()
+    previous = _state.received_at
+    _state.received_at = time.monotonic()
+    if previous is not None and _state.received_at < previous + DUPLICATE_SIGNAL_SECONDS:
         return
-    if _ending.begun:
+    if previous is None and _state.notify is not None:
+        with suppress(OSError, RuntimeError):  # the signal may have interrupted a write to the same stream
+            _state.notify(signal.Signals(number).name)
+        return
+    if _state.raised and _state.owns_process:
         # Cleanup is already running, and another exception could surface anywhere, even in Ray's threads.
         with suppress(OSError):
             os.write(2, b"Interrupted at once\n")
         os._exit(130)
-    _ending.begun = True
-    raise KeyboardInterrupt
-
-
-def _record_signal(number: int) -> bool:
-    """Record a signal, detaching from the terminal on SIGHUP, and return whether the signal is a duplicate."""
-    if number == signal.SIGHUP:
-        _detach_from_terminal()
-    return _ending.is_echo()
+    raise_if_interrupted()
 
 
 def _detach_from_terminal() -> None:
@@ -105,61 +162,3 @@ def _detach_from_terminal() -> None:
             devnull = os.open(os.devnull, os.O_WRONLY)
             os.dup2(devnull, output)
             os.close(devnull)
-
-
-class DeferredInterrupt:
-    """Deferred signal handler that lets a run finish its current step before stopping.
-
-    Attributes:
-        signal_name: name of the received signal, or None if there has been none.
-    """
-
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self.signal_name: str | None = None
-        self._notify = tell
-
-    @contextmanager
-    def defer_signals(self) -> Iterator[None]:
-        """Record the first signal within the context instead of raising KeyboardInterrupt in the middle of a step.
-
-        Ignored signals stay ignored. Outside the main thread, this has no effect.
-        """
-        if threading.current_thread() is not threading.main_thread():
-            yield
-            return
-        previous: dict[signal.Signals, Any] = {}
-        for number in SIGNALS:
-            handler = signal.getsignal(number)
-            # None means a handler installed by C code, which could not be restored.
-            if handler is not signal.SIG_IGN and handler is not None:
-                previous[number] = signal.signal(number, self._on_signal)
-        try:
-            yield
-        finally:
-            _ending.begun = _ending.begun or self.signal_name is not None  # any further signal counts as the second
-            for number, handler in previous.items():
-                signal.signal(number, handler)
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if _record_signal(number):
-            return
-        if self.signal_name is not None:
-            _ending.begun = True
-            raise KeyboardInterrupt
-        self.signal_name, _ending.wanted = signal.Signals(number).name, True
-        self._notify(f"{self.signal_name}: finishing the current step, then saving; interrupt again to stop at once")
-
-
-def abort_if_interrupted(work: F) -> F:
-    """Wrap ``work`` so that it raises KeyboardInterrupt instead of starting once a stop has been requested.
-
-    A run that is interrupted in its last step returns normally, so the next run must check for the request.
-    """
-
-    @functools.wraps(work)
-    def checked(*args: Any, **settings: Any) -> Any:
-        if _ending.wanted:
-            raise KeyboardInterrupt
-        return work(*args, **settings)
-
-    return cast(F, checked)

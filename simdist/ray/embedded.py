@@ -151,7 +151,8 @@ def shutdown_ray() -> None:
     instance = _running[os.getpid()].instance
     if instance is not None and instance.processes and hasattr(worker, "_global_node"):
         worker._global_node = None
-    ray.shutdown()
+    with preserve_sigterm_handler():
+        ray.shutdown()
 
 
 def stop_instance() -> None:
@@ -161,7 +162,7 @@ def stop_instance() -> None:
     if instance is not None:
         import ray
 
-        with instance.cleanup:
+        with instance.cleanup, preserve_sigterm_handler():
             if ray.is_initialized() and ray.get_runtime_context().gcs_address == instance.address:
                 ray.shutdown()
 
@@ -195,10 +196,14 @@ def _socket_tempdir() -> AbstractContextManager[Path]:
 def preserve_sigterm_handler() -> Iterator[None]:
     """Prevent Ray from replacing the SIGTERM handler, since Ray's handler exits without saving a checkpoint.
 
-    Ray's C++ core also installs a handler, which prints a stack trace, so the Python handler is reinstalled on exit.
+    Ray's C++ core also installs a handler, which prints a stack trace, and on disconnecting it resets SIGTERM to end
+    the process. That handler is disabled, and for older Ray versions the Python handler is reinstalled on exit.
     """
     try:
-        with patch_private("ray._private.utils", "set_sigterm_handler", lambda _: lambda handler: None):
+        with (
+            patch_private("ray._private.utils", "set_sigterm_handler", lambda _: lambda handler: None),
+            patch_private("ray._private.ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", lambda _: True),
+        ):
             yield
     finally:
         python_handler = signal.getsignal(signal.SIGTERM)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from simdist.errors import SimdistError, WorkersLost
 from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
-from simdist.machine.signals import DeferredInterrupt
+from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
 from simdist.results.io.operation_log import write_program
 from simdist.runs.builders import should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
@@ -49,30 +49,30 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
 
     Raises:
         WorkersLost: if workers are lost more than ``engine.retries`` times.
-        KeyboardInterrupt: if the run is interrupted, after its progress has been saved.
+        KeyboardInterrupt: if the run is interrupted before its last step, after its checkpoint has been saved.
     """
     scenario = session.scenario
     recorder = session.recorder
     saver = RunCheckpointer(recorder.folder, scenario, session.log, session.publish)
     session.last_saved = lambda: saver.step
-    interruption = DeferredInterrupt(session.log)
 
     def attempt() -> tuple[dict[str, Tensor] | None, int]:
-        checkpoint = saver.load_latest(session.job)
         with ExitStack() as resources:
-            session.stacked = should_stack(scenario, checkpoint)
-            if scenario.engine.stacked and scenario.lockstep and not session.stacked:
-                session.log(explain_unstacked(scenario))
-            record = (LockstepRecord if scenario.lockstep else EventRecord)(session, ray_address, resources)
-            record.start(checkpoint, saver)
+            # Starting the workers can take minutes, and changes nothing in the run folder.
+            with session.rebuild_history(), allow_signals():
+                checkpoint = saver.load_latest(session.job)
+                session.stacked = should_stack(scenario, checkpoint)
+                if scenario.engine.stacked and scenario.lockstep and not session.stacked:
+                    session.log(explain_unstacked(scenario))
+                record = (LockstepRecord if scenario.lockstep else EventRecord)(session, ray_address, resources)
+                record.start(checkpoint, saver)
             if checkpoint is not None:
                 session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
             recorder.record_code_changes(record.step, saver.changed_files)
             session.record_nodes(record.engine, record.step)
             session.warn_about_head_loss(ray_address)
             try:
-                with interruption.defer_signals():
-                    _run_steps(record, saver, interruption)
+                _run_steps(record, saver)
             finally:
                 session.extra |= record.finish()
                 if scenario.schedule.timeless and session.has_stepped:
@@ -93,14 +93,19 @@ def _reuses_buffers(session: Session) -> bool:
     return size > _LARGE_MODEL and _PEAK_COPIES * size * scenario.mesh.replicas < machine_memory() / 3
 
 
-def _run_steps(record: RunRecord, saver: RunCheckpointer, interruption: DeferredInterrupt) -> None:
+def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
     """Advance until the run ends, is stopped or is interrupted, and save the checkpoints that are due."""
     session = record.session
+    restored = record.step
+
+    def must_stop() -> bool:
+        # The folder's metadata already describes this attempt, so the attempt must have results to save.
+        return is_interrupted() and record.step > restored
 
     def may_begin(step: int) -> bool:
         # Engines run ahead of the recorded step, but ``on_step`` must be able to stop the run before the next step.
         callback_done = session.hooks.on_step is None or (record.step == step - 1 and not session.stopped)
-        return callback_done and interruption.signal_name is None and not saver.is_due(step - 1)
+        return callback_done and not must_stop() and not saver.is_due(step - 1)
 
     def save() -> None:
         if 0 < record.step != saver.step and session.scenario.schedule.resumable:
@@ -108,11 +113,11 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer, interruption: Deferred
 
     try:
         while not session.stopped and record.advance(may_begin):
-            interrupted = interruption.signal_name is not None
+            interrupted = must_stop()
             if interrupted or session.stopped or saver.is_due(record.step):
                 save()
-            if interrupted and record.step != session.scenario.steps:
-                raise KeyboardInterrupt
+            if interrupted and not session.stopped and record.step != session.scenario.steps:
+                raise_if_interrupted()
     except BaseException as error:
         if not isinstance(error, SimdistError) and record.is_intact():
             save()
@@ -136,6 +141,7 @@ def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str)
         try:
             return attempt()
         except WorkersLost as loss:
+            raise_if_interrupted()  # the signal that stops this process often ends the workers too
             recoveries = session.extra.setdefault("recoveries", [])
             if len(recoveries) == retries:
                 raise WorkersLost(f"{loss} (after {retries} restarts, the limit set by engine.retries)") from loss

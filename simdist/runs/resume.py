@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
+from simdist.machine.signals import handle_signals
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
@@ -21,6 +22,7 @@ from simdist.runs.code_hash import hash_user_code
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
+from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
@@ -80,17 +82,25 @@ def resume(
             )
     with lock_folder(folder):
         scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
-        return resume_locked(
-            folder,
-            scenario,
-            progress=progress,
-            ray_address=ray_address,
-            publish=publish,
-            shown=shown,
-            hooks=hooks,
-        )
+        try:
+            return resume_locked(
+                folder,
+                scenario,
+                progress=progress,
+                ray_address=ray_address,
+                publish=publish,
+                shown=shown,
+                hooks=hooks,
+                changes=changes,
+            )
+        except KeyboardInterrupt as error:
+            if error.args:  # the run has described what it saved
+                raise
+            command = format_resume_command(folder, scenario, shown, ray_address, hooks.track, changes)
+            raise KeyboardInterrupt(f"interrupted; `{command}` resumes the run") from None
 
 
+@handle_signals()
 @preserve_user_state()
 def resume_locked(
     folder: Path,
@@ -101,6 +111,7 @@ def resume_locked(
     publish: PublishFn = lambda folder: None,
     shown: Callable[[Path], str] = str,
     hooks: RunCallbacks = NO_CALLBACKS,
+    changes: Mapping[str, Any] = {},
 ) -> bool:
     """Resume the run in ``folder`` with ``scenario``. The caller must hold the folder's lock; see :func:`resume`."""
     summary = read_summary(folder)
@@ -142,5 +153,7 @@ def resume_locked(
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )
     recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated)
-    execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks)
+    execute_run(
+        scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
+    )
     return True

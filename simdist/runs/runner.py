@@ -6,7 +6,7 @@ A run validates the scenario and builds its job (:mod:`simdist.runs.preparation`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -16,12 +16,14 @@ from simdist.engines.engine import peak_rss_bytes
 from simdist.errors import Diverged, InputError, ProgramError, RunError, SimdistError, format_command, trap_exit
 from simdist.machine.numerics_fingerprint import get_fingerprint
 from simdist.machine.out_of_memory import format_failed_allocation, format_memory_advice, is_out_of_memory
+from simdist.machine.signals import defer_signals, handle_signals, raise_if_interrupted
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.registry import get_import_path
 from simdist.results.io.atomic import is_disk_full
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.recorder import Recorder
+from simdist.results.io.schemas import read_summary
 from simdist.results.progress import Progress, print_summary, show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
 from simdist.runs.code_hash import hash_user_code
@@ -30,6 +32,7 @@ from simdist.runs.driver import complete_run
 from simdist.runs.folder import create_run_folder
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
+from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.session import PublishFn, Session
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.stacking import find_custom_methods
@@ -45,6 +48,7 @@ if TYPE_CHECKING:
     from simdist.timing.step_time import StepSimulator
 
 
+@handle_signals()
 @preserve_user_state()
 def run(
     scenario: Scenario,
@@ -68,6 +72,7 @@ def run(
     Raises:
         InputError: if the input is invalid. No step has run in that case.
         RunError: if the run fails. The folder contains everything recorded up to the failure.
+        KeyboardInterrupt: if a signal arrives, even after the last step. The folder contains all finished steps.
     """
     if ray_address is not None:
         reject_client_address(ray_address)
@@ -77,7 +82,7 @@ def run(
         job, pricer = prepare_run(scenario)
         # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
         environment = _describe_environment(scenario, job)
-    with create_run_folder(scenario, out, environment) as (recorder, roll_back):
+    with defer_signals(), create_run_folder(scenario, out, environment) as (recorder, roll_back):
         return execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, roll_back, shown, hooks)
 
 
@@ -92,12 +97,14 @@ def execute_run(
     give_back: Callable[[], None] = lambda: None,
     shown: Callable[[Path], str] = str,
     hooks: RunCallbacks = NO_CALLBACKS,
+    changes: Mapping[str, Any] = {},
 ) -> Path:
     """Execute a run from its latest checkpoint and return its folder, whose lock the caller must hold.
 
     Args:
         give_back: called to release the folder if the run fails validation or is interrupted before its first step.
         shown, hooks: see :func:`run`.
+        changes: the overrides with which the run is resumed.
 
     Raises:
         InputError: if the input is invalid. No step has run in that case.
@@ -114,12 +121,18 @@ def execute_run(
         if ray_address is not None and scenario.engine.name != "ray":
             session.log(f"ray_address: has no effect with engine {scenario.engine.name!r}; set engine.name to 'ray'")
             ray_address = None
+        session.resume_command = partial(
+            format_resume_command, recorder.folder, scenario, shown, ray_address, hooks.track, changes
+        )
+        stopping = "finishing the current step, then saving; interrupt again to stop at once"
         with (
+            defer_signals(lambda name: session.log(f"{name}: {stopping}")),
             _build_tracker_logger(session) as session.tracker_logger,
             save_on_failure(session, give_back),
             trap_exit(ProgramError),  # user code, such as a custom topology, also runs in this process
         ):
             summary = complete_run(session, ray_address)
+    raise_if_interrupted(_describe_late_interruption(session))
     if progress is True:
         print_summary(recorder.folder, summary, free=scenario.compute.compresses_free, stages=scenario.mesh.stages)
         if "saved_model" in summary:
@@ -168,13 +181,18 @@ def save_on_failure(session: Session, release_folder: Callable[[], None]) -> Ite
     except (Exception, KeyboardInterrupt) as error:
         rows = session.recorder.steps
         folder = session.recorder.folder
+        if isinstance(error, KeyboardInterrupt) and session.is_complete:
+            raise KeyboardInterrupt(_describe_late_interruption(session)) from None
         if isinstance(error, (InputError, KeyboardInterrupt)) and not session.has_stepped:
             release_folder()
             if isinstance(error, KeyboardInterrupt) and detect_folder_kind(folder) == "run":
-                raise KeyboardInterrupt(f"interrupted; `{format_command('resume', folder)}` resumes the run") from None
+                raise KeyboardInterrupt(f"interrupted; `{session.resume_command()}` resumes the run") from None
             raise
-        step = rows[-1]["step"] if rows else 0
-        details = _save_partial_results(session, error, step)
+        if not rows and (step := read_summary(folder).get("steps") or session.last_saved()):
+            details = f"the run did not start again, so {folder} is unchanged"
+        else:
+            step = rows[-1]["step"] if rows else 0
+            details = _save_partial_results(session, error, step)
         if not isinstance(error, Diverged):  # resuming would diverge again
             details += f"\n{_describe_resume(session)}"
         if isinstance(error, KeyboardInterrupt):
@@ -196,8 +214,12 @@ def _save_partial_results(session: Session, error: BaseException, step: int) -> 
     return f"results up to step {step} are saved in {folder}"
 
 
+def _describe_late_interruption(session: Session) -> str:
+    return f"interrupted after the run had finished; its results are saved in {session.recorder.folder}"
+
+
 def _describe_resume(session: Session) -> str:
-    resume = f"`{format_command('resume', session.recorder.folder)}`"
+    resume = f"`{session.resume_command()}`"
     step = session.last_saved()
     if step == 0:
         return f"{resume} restarts from step 1 because there is no checkpoint"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.communication.ledger import Ledger
-from simdist.errors import Diverged, format_command
+from simdist.errors import Diverged
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches, get_fingerprint
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, params_sha256
@@ -44,6 +45,7 @@ class Session:
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
         publish: called after a checkpoint or the final result has been written.
         display_name: returns the display name of the run folder.
+        resume_command: returns the command that resumes the run.
         hooks: the user's callbacks.
         tracker_logger: forwards the rows and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
@@ -62,18 +64,37 @@ class Session:
         self.last_saved: Callable[[], int] = lambda: 0
         self.publish: Callable[[], None] = lambda: None
         self.display_name: Callable[[Path], str] = str
+        self.resume_command: Callable[[], str] = lambda: ""
         self.hooks = NO_CALLBACKS
         self.tracker_logger = NULL_LOGGER
         #: Whether this session has run a step, not counting steps restored from a checkpoint.
         self.has_stepped = False
+        #: Whether the final results are written.
+        self.is_complete = False
         #: Whether lockstep workers share stacked tensors, once the checkpoint to resume from is known.
         self.stacked: bool | None = None
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
-        self.clear()
+        self._clear()
 
-    def clear(self) -> None:
-        """Discard everything recorded, before starting from step 1 or from a checkpoint."""
+    @contextmanager
+    def rebuild_history(self) -> Iterator[None]:
+        """Discard everything recorded, to start from step 1 or a checkpoint. It is put back if the context fails."""
+        rows = self.recorder.steps, self.recorder.diagnostic_rows
+        ledger = self.ledger
+        trace = self.trace
+        sent = self._sent
+        self._clear()
+        try:
+            yield
+        except BaseException:
+            self.recorder.replace_rows(*rows)
+            self.ledger = ledger
+            self.trace = trace
+            self._sent = sent
+            raise
+
+    def _clear(self) -> None:
         self.recorder.replace_rows([], [])
         self.stopped = False
         self.ledger = Ledger(self.scenario.mesh.shape, self.step_simulator.plans)
@@ -128,12 +149,9 @@ class Session:
         if ray_address in (None, "local") or self._warned_of_the_head:
             return
         self._warned_of_the_head = True
-        folder = self.recorder.folder
-        shown = self.display_name(folder)
-        resume = format_command("resume", folder if shown == str(folder) else shown, "--ray-address", str(ray_address))
         self.log(
-            f"if the cluster's head node is lost, this command exits; `{resume}` resumes the run on a new head node "
-            "(update the address if it changes)"
+            f"if the cluster's head node is lost, this command exits; `{self.resume_command()}` resumes the run on a "
+            "new head node (update the address if it changes)"
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
@@ -191,6 +209,7 @@ class Session:
             **self.extra,
         }
         self.recorder.write(self.ledger, summary, self.trace)
+        self.is_complete = status in ("done", "stopped")
         self.tracker_logger.end(rows, summary)
         self.publish()
         return summary

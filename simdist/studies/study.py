@@ -16,6 +16,7 @@ from typing import Any
 
 from simdist.errors import InputError, RunError
 from simdist.files.folder_format import find_run_folders
+from simdist.machine.signals import handle_signals
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, is_vacant
 from simdist.runs.observers import SweepObserver
@@ -37,6 +38,7 @@ from simdist.studies.tuning import Candidate, build_candidates, tune
 from simdist.studies.validation import check_study
 
 
+@handle_signals()
 def run_study(
     study: StudySettings,
     out: Path,
@@ -105,6 +107,7 @@ def run_study(
     return outcomes
 
 
+@handle_signals()
 def run_tuning(
     base: Scenario,
     methods: Mapping[str, Mapping[str, Any]],

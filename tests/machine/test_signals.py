@@ -82,7 +82,7 @@ class EndlessTask(TeacherTask):
     def batch(self, worker, step):
         if step == 2:
             Path("{marks}/began").touch()
-            while not signals._ending.wanted:
+            while not signals.is_interrupted():
                 time.sleep(0.05)
             Path("{marks}/told").touch()
             time.sleep(600)

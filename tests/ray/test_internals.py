@@ -14,6 +14,7 @@ from simdist.ray.internals import find_private
 #: Private name -> the context manager that patches it, and whether its absence weakens the isolation.
 PATCHES = {
     "ray._private.utils:set_sigterm_handler": (embedded.preserve_sigterm_handler, False),
+    "ray._private.ray_constants:RAY_DISABLE_FAILURE_SIGNAL_HANDLER": (embedded.preserve_sigterm_handler, False),
     "ray._private.ray_constants:ENABLE_RAY_CLUSTER": (embedded.bind_to_loopback, True),
     "ray._private.services:ConsolePopen": (lambda: embedded._manage_processes([], []), False),
     "ray._private.node:Node.start_monitor": (monitoring.skip_monitoring, False),

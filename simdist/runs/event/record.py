@@ -57,7 +57,6 @@ class EventRecord:
         self.session = session
         self._ray_address = ray_address
         self._resources = resources
-        session.clear()
         scenario = session.scenario
         self.engine = resources.enter_context(build_event_engine(scenario, session.job, ray_address))
         self._ranks = RankMonitor(session.log)

@@ -14,6 +14,7 @@ from simdist.errors import InputError, ProgramError, RunError
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
 from simdist.launcher.torch_versions import check_torch_version
+from simdist.machine.signals import defer_signals, handle_signals
 from simdist.ray.address import reject_client_address
 from simdist.ray.embedded import preload_workers
 from simdist.runs.folder import create_run_folder
@@ -32,6 +33,7 @@ from simdist.scenario.overrides import override
 _SPAWNING_CALL = re.compile(rb"\b(spawn|start_processes|(?<!psutil\.)Process)\(|ddp_spawn")
 
 
+@handle_signals()
 def launch_script(
     settings: LaunchSettings,
     out: Path | None = None,
@@ -127,7 +129,8 @@ def _attempt_launch(
         if outcome.shapes and status == "done":
             entries["peak_memory"] = summarize_memory(outcome.shapes, settings.compute)
         try:
-            summary = results.save(entries)
+            with defer_signals():
+                summary = results.save(entries)
         except RunError as error:  # must not hide the script's own failure
             raise RunError("\n".join(filter(None, [outcome.error, str(error)]))) from error
         if losses and status == "done":

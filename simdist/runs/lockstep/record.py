@@ -36,7 +36,6 @@ class LockstepRecord:
 
     def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
         self.session = session
-        session.clear()
         # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
         share_cpus = bool(session.extra.get("recoveries"))
         engine = build_engine(session.scenario, session.job, ray_address, share_cpus, session.stacked)

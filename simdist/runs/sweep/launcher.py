@@ -8,7 +8,6 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from simdist.machine.signals import abort_if_interrupted
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.parallel import count_required_cpus, make_parallel_launcher
 from simdist.runs.sweep.runner import EarlyStoppingRule, Launcher, Point, make_sequential_launcher
@@ -51,10 +50,8 @@ def open_launcher(
             runner.run, resume.resume_locked, at_once=parallel, ray_address=ray_address, rule=rule
         )
     else:
-        run = abort_if_interrupted(partial(runner.run, publish=publish))
-        launch = make_sequential_launcher(
-            run, abort_if_interrupted(partial(resume.resume_locked, publish=publish)), rule=rule
-        )
+        run = partial(runner.run, publish=publish)
+        launch = make_sequential_launcher(run, partial(resume.resume_locked, publish=publish), rule=rule)
     with ExitStack() as stack:
 
         @cache

@@ -75,9 +75,7 @@ def make_parallel_launcher(
         if refuse and ray_address is not None:
             numerics.add([(node.name, node.arithmetic) for node in survey_nodes()], board, refuse)
         by_name = {point.name: point for point in todo}
-        # Actors attach to the cluster that their task runs on.
-        attach = "auto" if ray_address else None
-        fill_one = functools.partial(_run_in_task, run, go_on, rule, attach, sys.argv)
+        fill_one = functools.partial(_run_in_task, run, go_on, rule, ray_address, sys.argv)
         calls = [
             FolderJob(
                 name=point.name,
@@ -162,7 +160,7 @@ def _run_in_task(
     run: RunFn,
     go_on: ResumeFn,
     rule: EarlyStoppingRule | None,
-    attach: str | None,
+    ray_address: str | None,
     command: list[str],
     inputs: DriverInputs,
     shown: str,
@@ -174,7 +172,8 @@ def _run_in_task(
         scenario = inputs.load_scenario()
         inputs.install_tensors(scenario)
         inputs.check(scenario, None if inputs.data is None else build_task(scenario))
-        address = attach if scenario.engine.name == "ray" else None
+        # The task is already connected, so the address only appears in the command that resumes the point.
+        address = ray_address if scenario.engine.name == "ray" else None
         run_or_resume_point(
             scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.config.data, rule=rule
         )

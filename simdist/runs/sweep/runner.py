@@ -13,6 +13,7 @@ from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
+from simdist.machine.signals import handle_signals
 from simdist.results.config_diff import flatten_with_indices
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
@@ -226,6 +227,7 @@ def relabel(folder: Path, label: str | None) -> None:
             write_text_atomically(file, dump_yaml({**saved, LABEL: label}))
 
 
+@handle_signals()
 def run_sweep(
     sweep: Sweep,
     out: Path,
@@ -316,10 +318,12 @@ def run_points(
             note(PointOutcome(point, "failed" if message else "done", read_summary(folder), message))
             ended(folder)
     except KeyboardInterrupt as error:
+        saved = len(outcomes)
         for point in todo:
             if point.name not in outcomes and detect_folder_kind(out / point.name) == "run":
-                ended(out / point.name)  # the interrupted point, which can be resumed
-        details = f"{len(outcomes)} of {len(all_points)} points are saved in {out}; repeat the command to run the rest"
+                ended(out / point.name)  # the interrupted point, which has finished or can be resumed
+                saved += read_summary(out / point.name).get("status") == "done"
+        details = f"{saved} of {len(all_points)} points are saved in {out}; repeat the command to run the rest"
         raise KeyboardInterrupt("\n".join(filter(None, [str(error) or "interrupted", details]))) from None
     return [outcomes[point.name] for point in all_points]
 
