@@ -40,8 +40,6 @@ MAIN = "__main__"
 _importing: list[str] = []
 #: Notebook definitions received from another process.
 _arrived: dict[str, Any] = {}
-#: Names that were resolved in this process's notebook.
-_looked_up: set[str] = set()
 #: Folders of the scripts that called ``simdist.main``.
 _script_folders: set[Path] = set()
 #: The registries whose names users mistake for another kind, with their ``usage``.
@@ -86,7 +84,7 @@ def load_file(path: Path) -> ModuleType:
     name = resolve_module_name(path)
     if name in sys.modules:
         return sys.modules[name]
-    if path == _main_file():  # Importing the running script again would repeat its side effects.
+    if path == find_main_file():  # Importing the running script again would repeat its side effects.
         sys.modules[name] = sys.modules[MAIN]
         return sys.modules[name]
     spec = importlib.util.spec_from_file_location(name, path)
@@ -122,23 +120,23 @@ def reject_during_import(what: str) -> None:
         )
 
 
-def _main_file() -> Path | None:
+def find_main_file() -> Path | None:
     """Return the script that Python was started with, or None in a notebook or console."""
     file = getattr(sys.modules[MAIN], "__file__", None)
     return Path(resolve_absolute_path(file)) if file else None
 
 
-def hash_loaded_files() -> dict[str, str]:
-    """Return the current SHA-256 of each user file that this process imported by path.
-
-    Classes and functions defined in a notebook are included, each with the hash of its cell.
-    """
+def find_loaded_files() -> dict[str, ModuleType]:
+    """Return the module of each user file that this process imported by path, by the file's absolute path."""
     loaded = [module for name, module in list(sys.modules.items()) if name.startswith(USER_MODULE_PREFIX)]
-    paths = {str(getattr(module, "__file__", None)) for module in loaded}
-    paths |= {str(file) for file in _find_script_siblings().values()}
-    files = {path: Path(path).read_bytes() for path in sorted(paths) if Path(path).is_file()}
-    cells = {f"{MAIN}:{name}": get_cell_source(name) for name in sorted(_looked_up)}
-    return {name: hashlib.sha256(text).hexdigest() for name, text in {**files, **cells}.items() if text}
+    modules = {resolve_absolute_path(file): module for module in loaded if (file := getattr(module, "__file__", None))}
+    return modules | {str(file): sys.modules[name] for name, file in _find_script_siblings().items()}
+
+
+def hash_loaded_files() -> dict[str, str]:
+    """Return the current SHA-256 of each user file that this process imported by path."""
+    files = {path: Path(path).read_bytes() for path in sorted(find_loaded_files()) if Path(path).is_file()}
+    return {path: hashlib.sha256(text).hexdigest() for path, text in files.items() if text}
 
 
 def get_cell_source(name: str) -> bytes:
@@ -316,9 +314,8 @@ def register_notebook_definitions(definitions: Mapping[str, Any]) -> None:
 
 def _get_notebook_definition(kind: str, name: str) -> Any:
     """Look up a definition from a notebook or console without importing anything."""
-    definition = _arrived.get(name) if _main_file() else getattr(sys.modules[MAIN], name, None)
+    definition = _arrived.get(name) if find_main_file() else getattr(sys.modules[MAIN], name, None)
     if getattr(definition, "__module__", None) == MAIN:
-        _looked_up.add(name)
         return definition
     raise InputError(
         f"got {kind} '{MAIN}:{name}', which was defined in a notebook or console and does not exist in this process; "
@@ -330,7 +327,7 @@ def _get_notebook_definition(kind: str, name: str) -> Any:
 def get_import_path(obj: Any) -> str:
     """Return the import path under which a scenario file stores a user-defined class or function."""
     module, name = obj.__module__, obj.__qualname__
-    file = _main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
+    file = find_main_file() if module == MAIN and name not in _arrived else _find_script_siblings().get(module)
     if module.startswith(USER_MODULE_PREFIX):
         file = Path(str(sys.modules[module].__file__))
     return f"{file or module}:{name}"

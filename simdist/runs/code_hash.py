@@ -1,7 +1,8 @@
-"""Hashes of the user-defined classes and functions that a scenario references, including their dependencies.
+"""The user-defined classes and functions that a scenario references, and hashes of their source.
 
 A file or notebook cell may also contain unrelated code, such as the study definition, so only the statements that a
-name depends on are hashed. Comments, docstrings and formatting are ignored.
+name depends on are hashed. Comments, docstrings and formatting are ignored. :mod:`simdist.runs.user_code` decides when
+these hashes count.
 """
 
 from __future__ import annotations
@@ -9,14 +10,33 @@ from __future__ import annotations
 import ast
 import hashlib
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from simdist.registry import MAIN, get_cell_source
+from simdist.runs.dependency_hash import is_user_namespace
 
-_REFERENCE = re.compile(rf"(?P<file>.+?\.py|{MAIN}):(?P<name>\w+)")
+_REFERENCE = re.compile(r"(?P<source>.+?\.py|[\w.]+):(?P<name>\w+)")
+
+
+class Reference(NamedTuple):
+    """A definition that a scenario names as ``source:name``, where ``source`` is a file or a module."""
+
+    source: str
+    name: str
+
+    @property
+    def key(self) -> str:
+        """The name under which a run records the definition, which stays the same if its file is moved."""
+        return f"{Path(self.source).name}:{self.name}"
+
+
+def find_references(scenario: Mapping[str, Any]) -> list[Reference]:
+    """Return the import paths in a scenario, given as plain data."""
+    return sorted(set(_iter_references(scenario)))
 
 
 def hash_user_code(scenario: Mapping[str, Any]) -> dict[str, str]:
@@ -26,19 +46,24 @@ def hash_user_code(scenario: Mapping[str, Any]) -> dict[str, str]:
         scenario: the scenario as plain data.
     """
     hashes = {}
-    for file, name in sorted(set(_find_references(scenario))):
-        text = get_cell_source(name).decode() if file == MAIN else _read_source(Path(file))
-        if text:  # notebook cells may be unavailable in another process
-            hashes[f"{Path(file).name}:{name}"] = _sha256(text, name, None if file == MAIN else Path(file).parent)
+    for reference in find_references(scenario):
+        namespace = getattr(sys.modules.get(reference.source), "__dict__", {})
+        file = Path(namespace.get("__file__") or "") if is_user_namespace(namespace) else Path(reference.source)
+        if reference.source == MAIN:
+            # Notebook cells are unavailable in another process.
+            if text := get_cell_source(reference.name).decode():
+                hashes[reference.key] = _sha256(text, reference.name, None)
+        elif file.suffix == ".py" and (text := _read_source(file)):
+            hashes[reference.key] = _sha256(text, reference.name, file.parent)
     return hashes
 
 
-def _find_references(data: Any) -> Iterator[tuple[str, str]]:
+def _iter_references(data: Any) -> Iterator[Reference]:
     if isinstance(data, Mapping | list | tuple):
         for value in data.values() if isinstance(data, Mapping) else data:
-            yield from _find_references(value)
-    elif isinstance(data, str) and (place := _REFERENCE.match(data)):
-        yield place["file"], place["name"]
+            yield from _iter_references(value)
+    elif isinstance(data, str) and (match := _REFERENCE.match(data)):
+        yield Reference(match["source"], match["name"])
 
 
 @cache

@@ -11,6 +11,7 @@ from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
+from simdist.registry import MAIN
 from simdist.results.io.checkpoints import CheckpointManager
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
@@ -18,7 +19,6 @@ from simdist.results.io.schemas import Environment, read_json, read_summary, rea
 from simdist.results.launched_scripts import is_launched
 from simdist.results.progress import show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
-from simdist.runs.code_hash import hash_user_code
 from simdist.runs.data_partition import keep_shard_count, update_partition_record
 from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
@@ -26,6 +26,7 @@ from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.resume_validation import BATCH_KEYS, EXECUTION_SECTIONS, TIMING_SECTIONS, is_mesh_key
 from simdist.runs.runner import execute_run
 from simdist.runs.session import PublishFn
+from simdist.runs.user_code import CodeChanges, compare_user_code, describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.loading import load_scenario, override
 from simdist.scenario.stored_models import describe_model, restore_model
@@ -101,6 +102,7 @@ def resume(
 
 
 @handle_signals()
+@watch_user_code()
 @preserve_user_state()
 def resume_locked(
     folder: Path,
@@ -132,6 +134,7 @@ def resume_locked(
     environment = read_json(folder / "environment.json", Environment)
     scenario = keep_shard_count(scenario, environment)
     with show_loading(progress is True):
+        pin_user_code(scenario.to_dict())
         job, pricer = prepare_run(scenario)
     task = job.task
     recorded = environment.get("data_sha256")
@@ -144,15 +147,22 @@ def resume_locked(
         job = replace(job, notes=(*job.notes, note))
         environment = {**environment, "data_sha256": task.data_hash, "original_data_sha256": recorded}
     environment = update_partition_record(scenario, task, environment)
-    if summary.get("steps") == 0 and CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:
-        environment = {**environment, "own_code": hash_user_code(scenario.to_dict())}  # no step ran the old code
+    code = compare_user_code(environment, scenario.to_dict())
+    may_differ = code.certain or code.doubts or summary.get("steps") == 0
+    if may_differ and CheckpointManager(folder, {}, {}, 1).latest(lambda message: None) is None:
+        environment = {**environment, **describe_user_code(scenario.to_dict())}  # every step will run the new code
+        code = CodeChanges()
+    # An edited file is reported by its path when the checkpoint is loaded.
+    changed = [key for key, names in code.certain.items() if names or key.startswith(f"{MAIN}:")]
+    remarks = [*(f"{code.describe(key)} since the run started" for key in changed), *code.doubts]
+    job = replace(job, notes=(*job.notes, *(f"warning: {remark}" for remark in remarks)))
     recorder = Recorder(folder)
     # A run that restarts from step 1 may use a different seed.
     environment = {**environment, "seed": scenario.seed, "notes": list(job.notes), **describe_model(scenario)}
     outdated = (
         summary.get("status") == "done" or read_yaml(folder / "scenario.yaml").get("mesh") != scenario.to_dict()["mesh"]
     )
-    recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated)
+    recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated, changed_code=changed)
     execute_run(
         scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
     )

@@ -26,7 +26,6 @@ from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import read_summary
 from simdist.results.progress import Progress, print_summary, show_loading
 from simdist.runs.callbacks import NO_CALLBACKS, RunCallbacks
-from simdist.runs.code_hash import hash_user_code
 from simdist.runs.data_partition import describe_partition
 from simdist.runs.driver import complete_run
 from simdist.runs.folder import create_run_folder
@@ -34,6 +33,7 @@ from simdist.runs.observers import RunObserver
 from simdist.runs.preparation import prepare_run
 from simdist.runs.resume_hint import format_resume_command
 from simdist.runs.session import PublishFn, Session
+from simdist.runs.user_code import describe_user_code, pin_user_code, watch_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario.stacking import find_custom_methods
 from simdist.scenario.stored_models import describe_model
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
 
 @handle_signals()
+@watch_user_code()
 @preserve_user_state()
 def run(
     scenario: Scenario,
@@ -79,6 +80,7 @@ def run(
     elif scenario.engine.name == "ray":
         preload_workers()
     with show_loading(progress is True):
+        pin_user_code(scenario.to_dict())
         job, pricer = prepare_run(scenario)
         # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
         environment = _describe_environment(scenario, job)
@@ -146,7 +148,7 @@ def _describe_environment(scenario: Scenario, job: Job) -> dict[str, Any]:
     return {
         "seed": scenario.seed,
         "data_sha256": job.task.data_hash,
-        "own_code": hash_user_code(scenario.to_dict()),
+        **describe_user_code(scenario.to_dict()),
         "arithmetic": get_fingerprint(),
         "notes": list(job.notes),
         **describe_partition(scenario, job.task),

@@ -20,6 +20,7 @@ from simdist.runs.folder import summarize_run
 from simdist.runs.observers import RunObserver
 from simdist.runs.privacy_accounting import summarize_privacy
 from simdist.runs.timing_builders import build_link_traffic
+from simdist.runs.user_code import list_modified
 from simdist.tracking.async_logger import NULL_LOGGER
 
 if TYPE_CHECKING:
@@ -208,6 +209,8 @@ class Session:
             **self.recorder.arithmetic,
             **self.extra,
         }
+        if self.has_stepped:
+            self.recorder.record_modified(list_modified(self.scenario.to_dict()))
         self.recorder.write(self.ledger, summary, self.trace)
         self.is_complete = status in ("done", "stopped")
         self.tracker_logger.end(rows, summary)

@@ -27,6 +27,7 @@ from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.runs.sweep.launcher import open_launcher
 from simdist.runs.sweep.runner import Point, PointOutcome, expand_sweep, is_point_finished, match_renamed, run_sweep
+from simdist.runs.user_code import watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.early_stopping import DivergenceStopper
@@ -39,6 +40,7 @@ from simdist.studies.validation import check_study
 
 
 @handle_signals()
+@watch_user_code()
 def run_study(
     study: StudySettings,
     out: Path,
@@ -108,6 +110,7 @@ def run_study(
 
 
 @handle_signals()
+@watch_user_code()
 def run_tuning(
     base: Scenario,
     methods: Mapping[str, Mapping[str, Any]],

@@ -37,6 +37,7 @@ from simdist.runs.sweep.runner import (
     relabel,
     run_points,
 )
+from simdist.runs.user_code import pin_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import KINDS, Scenario, check_fits
 from simdist.scenario.loading import override
@@ -111,6 +112,7 @@ def build_candidates(
             over = tuning.grids(label)
             # Apply the first grid values too: a required key such as the learning rate may be set only by a grid.
             scenario = override(base, {**keys, **{key: values[0] for key, values in over.items()}, LABEL: label})
+            pin_user_code({**scenario.to_dict(), "grids": to_plain_data(over, KINDS)})
             with preserve_user_state():
                 task = build_task(scenario, hosts_workers=False)
                 scenario.schedule.build_program(build_job(scenario, task))

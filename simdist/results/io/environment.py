@@ -10,6 +10,8 @@
 ``data_partition``     who holds what (:class:`simdist.results.io.schemas.DataPartition`); absent without a partition
 ``model``              a ``transformers`` model's ``settings`` and resolved ``config``, from which the run rebuilds it
 ``own_code``           sha256 for each user class or function (``FILE.py:Name``) that the scenario names
+``dependencies``       hashes of the code and values that each of these reads (:mod:`simdist.runs.user_code`)
+``modified_by_run``    the names of those that the run itself modified, such as a counter
 ``arithmetic``         numerics fingerprint (:mod:`simdist.machine.numerics_fingerprint`); absent for ``simdist plan``
 ``notes``              warnings issued before the first step, such as omissions and unused settings
 ``arithmetic_changes`` one item per change of fingerprint: ``after_step`` and ``arithmetic``

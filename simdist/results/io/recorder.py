@@ -62,6 +62,7 @@ class Recorder:
         self.folder = folder
         self._scenario = ""
         self._extending = False
+        self._changed_code: Sequence[str] = ()
         self._environment: dict[str, Any] = {}
         self.steps: list[dict[str, Any]] = []
         self.diagnostic_rows: list[dict[str, Any]] = []
@@ -96,15 +97,24 @@ class Recorder:
         self._scenario = scenario_yaml
         self._write_metadata()
 
-    def prepare_resume(self, scenario_yaml: str, environment: Mapping[str, Any], *, further: bool = False) -> None:
+    def prepare_resume(
+        self,
+        scenario_yaml: str,
+        environment: Mapping[str, Any],
+        *,
+        further: bool = False,
+        changed_code: Sequence[str] = (),
+    ) -> None:
         """Prepare to resume a run by adding a ``resumed`` entry; :meth:`record_nodes` writes it to disk.
 
         Args:
             scenario_yaml: the resolved scenario for the remaining steps.
             environment: the contents of ``environment.json``.
             further: whether the run is extended after finishing or changes mesh, which invalidates ``summary.json``.
+            changed_code: the user's definitions that differ from those of the completed steps.
         """
         self._extending = further
+        self._changed_code = changed_code
         self._environment = {**environment, "resumed": [*environment.get("resumed", []), describe_machine()]}
         self._scenario = scenario_yaml
         self._folder_stat = self.folder.stat()
@@ -134,10 +144,19 @@ class Recorder:
 
     def record_code_changes(self, after_step: int, files: Sequence[str]) -> None:
         """Record the user files that changed after ``after_step``; :meth:`record_nodes` writes them to disk."""
+        files = [*files, *self._changed_code] if after_step else []
         changes = [change for change in self._environment.get("code_changes", []) if change["after_step"] < after_step]
         changes += [{"after_step": after_step, "files": list(files)}] if files else []
         self._environment.pop("code_changes", None)
         self._environment |= {"code_changes": changes} if changes else {}
+
+    def record_modified(self, names: Sequence[str]) -> None:
+        """Add dependencies of the user's code that the run has modified to ``environment.json``."""
+        known = self._environment.get("modified_by_run", [])
+        if added := [name for name in names if name not in known]:
+            self.check_not_moved()
+            self._environment["modified_by_run"] = [*known, *added]
+            write_json(self.folder / "environment.json", self._environment)
 
     def record_mesh_changes(self, changes: Sequence[MeshChange]) -> None:
         """Record the run's resumes on another mesh; :meth:`record_nodes` writes them to disk."""

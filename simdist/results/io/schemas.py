@@ -172,6 +172,13 @@ class DataPartition(FileSchema):
     sha256: str
 
 
+class Dependencies(FileSchema):
+    """Schema of ``dependencies`` in ``environment.json``: hashes by definition and name, and what computed them."""
+
+    versions: str = ""
+    hashes: dict[str, dict[str, str]] = Field(default_factory=dict)
+
+
 class Environment(FileSchema):
     """Schema of ``environment.json``."""
 
@@ -184,6 +191,8 @@ class Environment(FileSchema):
     arithmetic: dict[str, Any] = Field(default_factory=dict)
     arithmetic_changes: list[ArithmeticChange] = Field(default_factory=list)
     own_code: dict[str, str] = Field(default_factory=dict)
+    dependencies: Dependencies = Field(default_factory=Dependencies)
+    modified_by_run: list[str] = Field(default_factory=list)
     code_changes: list[CodeChange] = Field(default_factory=list)
     mesh_changes: list[MeshChange] = Field(default_factory=list)
 

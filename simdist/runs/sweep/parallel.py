@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,10 +19,12 @@ import torch
 from simdist.errors import InputError, trap_exit
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
 from simdist.ray.node_checks import survey_nodes
+from simdist.registry import MAIN
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json
 from simdist.runs.builders import assign_actor_blocks, build_task
+from simdist.runs.code_hash import Reference
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import (
@@ -34,6 +36,7 @@ from simdist.runs.sweep.runner import (
     format_point_error,
     run_or_resume_point,
 )
+from simdist.runs.user_code import Hashes, pin_user_code, watch_user_code
 
 if TYPE_CHECKING:
     from simdist.scenario import Scenario
@@ -79,7 +82,9 @@ def make_parallel_launcher(
         calls = [
             FolderJob(
                 name=point.name,
-                fill=functools.partial(fill_one, inputs(point.scenario), str(out / point.name)),
+                fill=functools.partial(
+                    fill_one, inputs(point.scenario), _pin_notebook_code(point), str(out / point.name)
+                ),
                 cpus=point.scenario.engine.threads or 1,
                 cuda=point.scenario.engine.device == "cuda" and not _actor_cpus(point.scenario),
                 actors=_actor_cpus(point.scenario),
@@ -156,6 +161,12 @@ def _actor_cpus(scenario: Scenario) -> float:
     return math.inf if scenario.engine.device == "cuda" else count_required_cpus(scenario)
 
 
+def _pin_notebook_code(point: Point) -> dict[Reference, Hashes]:
+    """Return the hashes that a task cannot compute, because it has no notebook."""
+    pinned = pin_user_code(point.scenario.to_dict())
+    return {reference: hashes for reference, hashes in pinned.items() if reference.source == MAIN}
+
+
 def _run_in_task(
     run: RunFn,
     go_on: ResumeFn,
@@ -163,6 +174,7 @@ def _run_in_task(
     ray_address: str | None,
     command: list[str],
     inputs: DriverInputs,
+    notebook_code: Mapping[Reference, Hashes],
     shown: str,
     folder: Path,
 ) -> str:
@@ -174,9 +186,10 @@ def _run_in_task(
         inputs.check(scenario, None if inputs.data is None else build_task(scenario))
         # The task is already connected, so the address only appears in the command that resumes the point.
         address = ray_address if scenario.engine.name == "ray" else None
-        run_or_resume_point(
-            scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.config.data, rule=rule
-        )
+        with watch_user_code(notebook_code):
+            run_or_resume_point(
+                scenario, folder, run, go_on, progress=False, ray_address=address, saved=inputs.config.data, rule=rule
+            )
     except Exception as error:  # a failed point must not abort the others
         return format_point_error(error).replace(str(folder), shown)
     return ""

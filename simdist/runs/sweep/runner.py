@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol
 
 from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
-from simdist.errors import InputError
+from simdist.errors import InputError, warn_caller
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
 from simdist.results.config_diff import flatten_with_indices
@@ -19,12 +19,12 @@ from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, lock_folder
 from simdist.results.io.schemas import Environment, hash_scenario, read_json, read_summary, read_yaml
 from simdist.results.unused_settings import drop_shared_notes, parse_unused_key
-from simdist.runs.code_hash import hash_user_code
 from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
 from simdist.runs.sweep.naming import LABEL
+from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
 from simdist.units import format_time
@@ -121,11 +121,19 @@ def is_point_finished(
 def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: bool = False) -> set[str]:
     """Return the names of the points for which :func:`is_point_finished` holds. An error lists all stale runs."""
     wanted = {point.name: point.scenario.to_dict() for point in points}
-    runs = (name for name in wanted if detect_folder_kind(out / name) == "run" and not is_vacant(out / name))
+    runs = [name for name in wanted if detect_folder_kind(out / name) == "run" and not is_vacant(out / name)]
     stale = (out / name for name in runs if diff_saved_scenario(out / name, wanted[name]))
-    return {
+    finished = {
         name for name in wanted if is_point_finished(out / name, wanted[name], or_diverged=or_diverged, others=stale)
     }
+    environments = {name: read_json(out / name / "environment.json", Environment) for name in sorted(finished)}
+    doubts = [doubt for name in environments for doubt in compare_user_code(environments[name], wanted[name]).doubts]
+    if doubts:
+        warn_caller(
+            f"the finished runs in {out} are reused, but {'; '.join(dict.fromkeys(doubts))}. If you changed a value "
+            "that affects training, choose another --out"
+        )
+    return finished
 
 
 def _reject_symlink(folder: Path) -> Literal[False]:
@@ -155,7 +163,7 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
         environment = read_json(folder / "environment.json", Environment)
     except InputError as error:
         return str(error)
-    saved_hash, code = environment.get("scenario_sha256"), environment.get("own_code", {})
+    saved_hash = environment.get("scenario_sha256")
     was, now = flatten_with_indices(align_point(folder, saved, wanted), free), flatten_with_indices(wanted, free)
     # If the file is unedited, keys that it lacks were added in a later version of simdist.
     keys = was if saved_hash in (None, hash_scenario(saved)) else dict.fromkeys([*was, *now])
@@ -167,9 +175,8 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
         if was.get(key) != now.get(key)
         and not any(f"{key}.".startswith(f"{ignored}.") for ignored in (*EXECUTION_SECTIONS, *free))
     ]
-    differences += [
-        f"the code of {name} has changed" for name, sha in hash_user_code(wanted).items() if code.get(name, sha) != sha
-    ]
+    code = compare_user_code(environment, wanted)
+    differences += [f"the code of {code.describe(key)}" for key in code.certain]
     if not differences and keys is not was:
         return (
             "its scenario.yaml was edited or belongs to another run: it does not match scenario_sha256 in "
@@ -228,6 +235,7 @@ def relabel(folder: Path, label: str | None) -> None:
 
 
 @handle_signals()
+@watch_user_code()
 def run_sweep(
     sweep: Sweep,
     out: Path,
@@ -259,6 +267,7 @@ def run_sweep(
     board = board or SweepObserver()
     sweep = sweep.model_copy(update={"base": keep_stored_speeds(sweep.base, out, board.print_line)})
     all_points = combinations.use_existing_folder_names(points or expand_sweep(sweep), out)
+    pin_user_code({point.name: point.scenario.to_dict() for point in all_points})
     with claim_folder(out, "sweep", several=True) as claim:
         renamed = match_renamed(all_points, sweep, out)
         all_points = [renamed.get(point.name, point) for point in all_points]
