@@ -47,7 +47,7 @@ COMPAT_BOUNDARIES = {
     "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
     "communication/algorithms/nccl communication/algorithms/double_binary_tree",
     "folders": "results/io/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
-    "runs/sweep/runner",
+    "runs/sweep/runner runs/sweep/sweep_file",
     "checkpoints": "results/io/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
     "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
 }

@@ -206,7 +206,8 @@ def sweep(
         scenario: the base scenario, a sweep, or the path of either.
         over: dotted keys and the values to train with.
         out: folder for the results. Finished runs in it are skipped, so repeating the call resumes the sweep. Defaults
-            to a new ``runs/NAME``, with a numeric suffix if that exists.
+            to a new ``runs/NAME``, with a numeric suffix if that exists. If it holds another sweep, that sweep is kept
+            and a warning is issued.
         methods: the methods to compare. Maps the label used in tables and figures to that method's overrides.
         settings: overrides by dotted key that apply to all runs.
         parallel: maximum number of concurrent runs, executed as Ray tasks. Defaults to one, or to the capacity of a
@@ -219,7 +220,7 @@ def sweep(
         The runs in the order of the combinations. Diverged runs are included, with the status ``diverged``.
 
     Raises:
-        InputError: if a combination is invalid or the folder contains other results. Nothing has run in that case.
+        InputError: if a combination is invalid or its folder contains other results. Nothing has run in that case.
         RunError: if any run fails before it records a step. The other runs remain in the folder.
     """
     changes, values = dict(settings or {}), normalize_grid(over or {})

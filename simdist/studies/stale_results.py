@@ -6,9 +6,9 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from simdist.errors import InputError
+from simdist.errors import InputError, warn_caller
 from simdist.files.folder_format import check_folder, find_run_folders
-from simdist.results.io.output_folder import detect_folder_kind, is_vacant
+from simdist.results.io.output_folder import detect_folder_kind, is_vacant, keep_variant
 from simdist.results.io.run_reader import TUNING_FILE
 from simdist.results.io.schemas import SavedScenario, read_json, read_yaml
 from simdist.results.io.tuning_file import TuningFile
@@ -58,6 +58,21 @@ def check_existing_runs(study: StudySettings, methods: Sequence[Candidate], out:
             f"{str(out / 'runs')!r} contains runs that are no longer in the study but would appear in its report: "
             f"{', '.join(run.name for run in orphaned)}; use another --out, move them, or delete them with "
             f"`{_format_rm_command(orphaned)}`"
+        )
+
+
+def keep_other_study(study: StudySettings, methods: Sequence[Candidate], file: Path) -> None:
+    """Copy the study file of a locked folder, and warn, if none of the folder's trials belongs to ``study``.
+
+    :func:`check_existing_runs` accepts such a folder, because a study that ended while tuning has no reported runs.
+    """
+    trials = [run for run in find_run_folders(file.parent) if not is_vacant(run)]
+    tuning = study.tuning or TuningSettings()
+    is_own = (find_method(run, methods, tuning, trial=run.parent != file.parent / "runs") for run in trials)
+    if trials and not any(is_own):
+        warn_caller(
+            f"{file.parent} already holds the trials of another study. They are kept but not reported, and its "
+            f"{file.name} is kept as {keep_variant(file).name}"
         )
 
 

@@ -34,7 +34,7 @@ from simdist.studies.early_stopping import DivergenceStopper
 from simdist.studies.loading import STUDY_FILE
 from simdist.studies.preflight import StudyEstimate, rehearse
 from simdist.studies.settings import StudySettings, TuningSettings
-from simdist.studies.stale_results import check_existing_runs, check_existing_tuning
+from simdist.studies.stale_results import check_existing_runs, check_existing_tuning, keep_other_study
 from simdist.studies.tuning import Candidate, build_candidates, tune
 from simdist.studies.validation import check_study
 
@@ -80,6 +80,7 @@ def run_study(
         with claim_folder(out, "study", several=True) as claim:
             # Check under the lock: another study may have written here during the dry run.
             check_existing_runs(study, methods, out)
+            keep_other_study(study, methods, out / STUDY_FILE)
             with claim.initializing():
                 write_text_atomically(out / STUDY_FILE, study.to_yaml())
             results = {}

@@ -17,13 +17,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from simdist.errors import InputError, RunError
+from simdist.errors import InputError, RunError, join_first, warn_caller
 from simdist.files.folder_format import find_run_folders
 from simdist.named_config import to_plain_data
 from simdist.results.config_diff import canonical_json, flatten_config, flatten_with_indices
-from simdist.results.io.output_folder import claim_folder, detect_folder_kind
+from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, keep_variant
 from simdist.results.io.recorder import write_json
-from simdist.results.io.schemas import read_steps, read_summary, read_yaml
+from simdist.results.io.schemas import read_json, read_steps, read_summary, read_yaml
+from simdist.results.io.tuning_file import TuningFile
 from simdist.runs.builders import build_job, build_task
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
@@ -177,7 +178,11 @@ def tune(
     searches = {item.label: (item, item.search) for item in methods if item.search is not None}
     with claim_folder(out, "tuning", several=True) as claim:
         warn_of_reuse(out)
-        _adopt_trials(methods, tuning, out)
+        others = _adopt_trials(methods, tuning, out)
+        # Reject trials of other settings while tuning.json still describes them.
+        first = [item.point(*run) for item, search in searches.values() for run in search.asked]
+        find_finished_points(first, out, or_diverged=True)
+        _keep_other_tuning(others, out)
         with claim.initializing():
             _write_results(out, searches, tuning)
         for item, _ in searches.values():
@@ -222,8 +227,13 @@ def describe_mismatch(run: Path, method: Candidate, tuning: TuningSettings, *, t
     return diff_saved_scenario(run, wanted, free)
 
 
-def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Path) -> None:
-    """Assign stored trials to methods by their settings, so that renaming a method does not repeat its tuning."""
+def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Path) -> list[Path]:
+    """Assign stored trials to methods by their settings, so that renaming a method does not repeat its tuning.
+
+    Returns:
+        The runs that belong to none of the methods.
+    """
+    others = []
     for run in find_run_folders(out):
         if detect_folder_kind(run) != "run" or run.is_symlink() or run.parent.is_symlink():
             continue
@@ -234,6 +244,29 @@ def _adopt_trials(methods: Sequence[Candidate], tuning: TuningSettings, out: Pat
             if keys.keys() <= values.keys():
                 method.stored.setdefault(canonical_json({key: values[key] for key in keys}), run.parent.name)
                 relabel(run, method.label)
+        elif not is_vacant(run):
+            others.append(run)
+    return others
+
+
+def _keep_other_tuning(others: Sequence[Path], out: Path) -> None:
+    """Warn if ``tuning.json`` is about to be replaced although it describes the runs ``others``, and keep a copy."""
+    file = out / TUNING_RESULT_FILE
+    try:
+        stored = TuningFile.model_validate(read_json(file, TuningFile)).methods
+    except InputError:  # a new folder, or a damaged file that has nothing to keep
+        return
+    folders = list(
+        dict.fromkeys(run.parent.name for run in others if read_yaml(run / "scenario.yaml").get(LABEL) in stored)
+    )
+    if not folders:
+        return
+    listed = {trial.folder for method in stored.values() for trial in method.trials}
+    copy = f", and their results are kept as {keep_variant(file).name}" if listed.intersection(folders) else ""
+    warn_caller(
+        f"{out} already holds trials of other methods or settings ({join_first(folders, 3)}). They take no part in "
+        f"this search{copy}; choose another --out to keep them apart"
+    )
 
 
 def _run_trials(

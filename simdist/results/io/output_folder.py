@@ -8,6 +8,7 @@ Until they are all written, a hidden file flags the folder as incomplete, so it 
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 import time
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from typing import Literal
 
 from simdist.errors import InputError, RunError
 from simdist.files.folder_format import check_folder, read_json_or_empty
-from simdist.results.io.atomic import TEMP_SUFFIX, remove_path
+from simdist.results.io.atomic import TEMP_SUFFIX, remove_path, write_text_atomically
 
 FolderKind = Literal["plan", "run", "sweep", "study", "tuning"]
 
@@ -184,6 +185,19 @@ def unwritable_error(path: Path, error: OSError) -> InputError:
     return InputError(
         f"--out: got {str(path)!r}, which cannot be used ({why}); expected a writable folder with free space"
     )
+
+
+def name_variant(file: Path, text: str | None = None) -> Path:
+    """Return the path for one version of a marker file, such as ``sweep-1f0c2a9e.yaml``; by default the stored one."""
+    contents = file.read_bytes() if text is None else text.encode()
+    return file.with_stem(f"{file.stem}-{hashlib.sha256(contents).hexdigest()[:8]}")
+
+
+def keep_variant(file: Path) -> Path:
+    """Copy a marker file that is about to be replaced to :func:`name_variant`, and return the copy."""
+    copy = name_variant(file)
+    write_text_atomically(copy, file.read_text(encoding="utf-8"))
+    return copy
 
 
 def create_unique_folder(base: Path) -> Path:

@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol
 from simdist.compat.resumed_inputs import align_point
 from simdist.compat.scenario_comparison import align_scenario
 from simdist.errors import InputError, warn_caller
+from simdist.files.folder_format import find_run_folders
 from simdist.files.yaml_io import dump_yaml
 from simdist.machine.signals import handle_signals
 from simdist.results.config_diff import flatten_with_indices
@@ -23,7 +24,9 @@ from simdist.runs.observers import RunObserver, SweepObserver
 from simdist.runs.reruns import keep_stored_speeds, warn_of_reuse
 from simdist.runs.resume_validation import EXECUTION_SECTIONS
 from simdist.runs.sweep import grid as combinations
+from simdist.runs.sweep.added_keys import select_added_keys
 from simdist.runs.sweep.naming import LABEL
+from simdist.runs.sweep.sweep_file import write_sweep_file
 from simdist.runs.user_code import compare_user_code, pin_user_code, watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.validation_errors import validate_settings
@@ -165,10 +168,9 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
         return str(error)
     saved_hash = environment.get("scenario_sha256")
     was, now = flatten_with_indices(align_point(folder, saved, wanted), free), flatten_with_indices(wanted, free)
-    # If the file is unedited, keys that it lacks were added in a later version of simdist.
+    # If the file is unedited, most keys that it lacks were added in a later version of simdist.
     keys = was if saved_hash in (None, hash_scenario(saved)) else dict.fromkeys([*was, *now])
-    # A section that was null or empty has no keys in the saved scenario, so setting it would go unnoticed.
-    enabled = [key for key in now if key not in keys and _is_in_unset_section(saved, key)]
+    enabled = select_added_keys((key for key in now if key not in keys), saved, wanted)
     differences = [
         f"{key} {was.get(key)!r}, now {now.get(key)!r}"
         for key in (*keys, *enabled)
@@ -183,14 +185,6 @@ def diff_saved_scenario(folder: Path, wanted: Mapping[str, Any], free: Collectio
             "environment.json"
         )
     return "; ".join(differences)
-
-
-def _is_in_unset_section(saved: Mapping[Any, Any], key: str) -> bool:
-    section, _, rest = key.partition(".")
-    if not rest or section not in saved:
-        return False
-    value = saved[section]
-    return not value or (isinstance(value, Mapping) and _is_in_unset_section(value, rest))
 
 
 def match_renamed(wanted: Sequence[Point], sweep: Sweep, out: Path) -> dict[str, Point]:
@@ -250,7 +244,7 @@ def run_sweep(
 
     Args:
         sweep: the sweep. All points are validated before the first one starts.
-        out: a new folder, or the folder of a sweep to resume.
+        out: a new folder, or the folder of a sweep to resume, extend or join (:mod:`simdist.runs.sweep.sweep_file`).
         carry_out: runs the points sequentially (:func:`make_sequential_launcher`) or in parallel
             (:mod:`simdist.runs.sweep.parallel`).
         board: the progress observer.
@@ -262,7 +256,7 @@ def run_sweep(
         the outcome of each point, in order.
 
     Raises:
-        InputError: if a combination is invalid, or ``out`` contains something other than this sweep.
+        InputError: if a combination is invalid, ``out`` is not a sweep folder, or a point's folder has other results.
     """
     board = board or SweepObserver()
     sweep = sweep.model_copy(update={"base": keep_stored_speeds(sweep.base, out, board.print_line)})
@@ -274,8 +268,9 @@ def run_sweep(
         ready = find_finished_points(all_points, out, or_diverged=or_diverged)
         warn_of_reuse(out)
         with claim.initializing():
-            write_text_atomically(out / "sweep.yaml", sweep.to_yaml())
-        publish(out / "sweep.yaml")
+            files = write_sweep_file(sweep, all_points, out, board.print_line)
+        for file in files:
+            publish(file)
         for point in renamed.values():
             relabel(out / point.name, point.scenario.label)
 
@@ -407,7 +402,7 @@ def format_point_error(error: Exception) -> str:
 
 
 def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObserver) -> None:
-    """Warn if a workload's files changed between points, and about settings that served no point.
+    """Warn if a workload's files changed between the folder's runs, and about settings that served no point.
 
     Args:
         scenarios: each point's scenario by its folder under ``out``.
@@ -421,6 +416,11 @@ def review_points(scenarios: Mapping[str, Scenario], out: Path, board: SweepObse
             continue
         data.setdefault(repr(scenario.to_dict()["workload"]), {}).setdefault(str(environment.get("data_sha256")), name)
         unused[name] = scenario, [*filter(parse_unused_key, environment.get("notes") or ())]
+    for run in find_run_folders(out):
+        with suppress(InputError):  # reports name a damaged run
+            if run.name not in scenarios:
+                hashes = data.get(repr(read_yaml(run / "scenario.yaml").get("workload")), {})
+                hashes.setdefault(str(read_json(run / "environment.json", Environment).get("data_sha256")), run.name)
     if mixed := ", ".join(name for names in data.values() if len(names) > 1 for name in names.values()):
         board.print_line(f"warning: the data changed between points ({mixed}), so their losses are not comparable")
     for name, shown in zip(unused, drop_shared_notes(list(unused.values())), strict=True):
