@@ -18,7 +18,7 @@ import logging
 import re
 import sys
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -240,7 +240,7 @@ def _read_closure(function: FunctionType) -> dict[str, Any]:
     return values
 
 
-def _unwrap_callable(x: Any) -> tuple[Any, ...] | None:
+def _unwrap_callable(x: Any) -> Sequence[Any] | None:
     """Return the parts of a method, a property or a decorated function, or None for any other object."""
     if has_type(x, MethodType):
         return x.__func__, x.__self__

@@ -78,6 +78,13 @@ class Session:
         self._start_time = time.monotonic()
         self._clear()
 
+    def _clear(self) -> None:
+        self.recorder.replace_rows([], [])
+        self.stopped = False
+        self.ledger = Ledger(self.scenario.mesh.shape, self.step_simulator.plans)
+        self.trace = PerfettoTrace(self.scenario.workers)
+        self._sent = 0
+
     @contextmanager
     def rebuild_history(self) -> Iterator[None]:
         """Discard everything recorded, to start from step 1 or a checkpoint. It is put back if the context fails."""
@@ -94,13 +101,6 @@ class Session:
             self.trace = trace
             self._sent = sent
             raise
-
-    def _clear(self) -> None:
-        self.recorder.replace_rows([], [])
-        self.stopped = False
-        self.ledger = Ledger(self.scenario.mesh.shape, self.step_simulator.plans)
-        self.trace = PerfettoTrace(self.scenario.workers)
-        self._sent = 0
 
     def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
         """Restore a checkpoint's per-step metrics. Wall time continues from theirs unless more has already elapsed."""

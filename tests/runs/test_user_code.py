@@ -162,6 +162,7 @@ def test_resume_warns_about_a_changed_global_and_records_it(cell, capsys):
     assert changes == [{"after_step": 2, "files": ["__main__:Rounded"]}]
 
 
+@pytest.mark.slow
 def test_run_that_restarts_from_step_one_belongs_to_the_new_values(cell):
     sweep(cell(CODE))
     for run in ("out/seed=0", "out/seed=1"):

@@ -133,8 +133,8 @@ def find_finished_points(points: Sequence[Point], out: Path, *, or_diverged: boo
     doubts = [doubt for name in environments for doubt in compare_user_code(environments[name], wanted[name]).doubts]
     if doubts:
         warn_caller(
-            f"the finished runs in {out} are reused, but {'; '.join(dict.fromkeys(doubts))}. If you changed a value "
-            "that affects training, choose another --out"
+            f"the finished runs in {out.name!r} are reused, but {'; '.join(dict.fromkeys(doubts))}. If you changed "
+            "a value that affects training, choose another --out"
         )
     return finished
 

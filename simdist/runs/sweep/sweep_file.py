@@ -46,6 +46,7 @@ def write_sweep_file(
         stored = read_yaml(file, SavedSweep)
     except InputError:  # a new folder, or a damaged file that has nothing to keep
         stored = given
+    # Messages give only the folder's name, because `out` may be the temporary copy of a URL.
     names = {point.name for point in points}
     others = [run for run in find_run_folders(out) if run.name not in names and not is_vacant(run)]
     differences = [] if stored.get("name") == sweep.name else [f"name {stored.get('name')!r}, now {sweep.name!r}"]
@@ -59,16 +60,16 @@ def write_sweep_file(
             text = dump_yaml(merged)
         if differences:
             warn_caller(
-                f"{out} already holds another sweep ({join_first(differences, 4)}). Its runs ({listed}) and its "
+                f"{out.name!r} already holds another sweep ({join_first(differences, 4)}). Its runs ({listed}) and its "
                 f"{SWEEP_FILE} are kept, and this sweep is stored as {target.name}. Reports and "
                 "retimings of the folder compare the runs of both; choose another --out to keep them apart"
             )
         else:
-            notify(f"note: {out} also holds runs that this sweep does not list ({listed}); reports include them")
+            notify(f"note: {out.name!r} also holds runs that this sweep does not list ({listed}); reports include them")
     elif differences:
         warn_caller(
-            f"{out} already holds another sweep ({differences[0]}). Its runs are points of this one and are reused, "
-            f"and its {SWEEP_FILE} is kept as {name_variant(file).name}"
+            f"{out.name!r} already holds another sweep ({differences[0]}). Its runs are points of this one and are "
+            f"reused, and its {SWEEP_FILE} is kept as {name_variant(file).name}"
         )
         copies.append(keep_variant(file))
     write_text_atomically(target, text)

@@ -171,6 +171,7 @@ def test_tuning_of_another_model_is_rejected_untouched_or_keeps_the_first_result
     assert [file.read_text() for file in OUT.glob("tuning-*.json")] == [results]
 
 
+@pytest.mark.slow
 def test_study_in_the_folder_of_one_that_ended_while_tuning_warns():
     with pytest.raises(KeyboardInterrupt):
         run_study(study(), OUT, board=Listening(until=1))
