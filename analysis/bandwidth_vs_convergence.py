@@ -13,13 +13,14 @@ import sys
 import textwrap
 from pathlib import Path
 
-from simdist.results.compare.comparison import Comparison, compare
+from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.time_to_target import write_time_to_target
 from simdist.results.figures.comparison import draw_all, save_figure
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import build_report_data, build_tables
 from simdist.results.summary_tables.base import Cell, Table
+from simdist.runs.retime.comparison import build_comparison
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -31,7 +32,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--verbose", action="store_true", help="also print every table as Markdown")
     given = parser.parse_args(arguments)
 
-    comparison = compare(given.runs, given.target)
+    comparison = build_comparison(given.runs, given.target, with_alternatives=True)
     given.out.mkdir(parents=True, exist_ok=True)
     for drawn in draw_all(comparison):
         if drawn.figure is not None:

@@ -350,11 +350,12 @@ def test_plotting_scripts_import_only_results() -> None:
         for file in SCRIPTS
         if file.startswith("analysis/") and not matches(file, COMPARISON_SCRIPTS) and not is_scenario(file)
     ]
+    allowed = {"simdist.results", "simdist.runs.retime.comparison"}
     wrong = [
         f"{file}:{found.line}: {found.module}"
         for file in scripts
         for found in imports_of(file)
-        if within(found.module, {"simdist"}) and not within(found.module, {"simdist.results"})
+        if within(found.module, {"simdist"}) and not within(found.module, allowed)
     ]
     assert not wrong, "\n".join(wrong)
 

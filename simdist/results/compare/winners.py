@@ -14,6 +14,8 @@ from simdist.results.summary_tables.base import TIE_TOLERANCE
 
 #: Crossovers that move by less than this factor count as unchanged.
 _MIN_SHIFT = 1.05
+#: From this factor on, the assumption that moves a crossover is named.
+_LARGE_SHIFT = 2.0
 
 
 def count_choices(comparison: Comparison) -> int:
@@ -117,10 +119,17 @@ def describe_alternatives(comparison: Comparison) -> str:
         sentences.append(f"{subject} change{'s' * is_single} {join_words(overturning)}.")
         subject = "It" if is_single else "They"
     if holding:
-        shift = max(holding.values())
-        moved = f"; crossovers move by up to {shift:.2g}×" if shift >= _MIN_SHIFT else ""
-        sentences.append(f"{subject} hold{'s' * is_single} {join_words([*holding])}{moved}.")
+        sentences.append(f"{subject} hold{'s' * is_single} {join_words([*holding])}{_describe_shift(holding)}.")
     return " ".join([*sentences, *_describe_untested(comparison.alternatives)])
+
+
+def _describe_shift(shifts: Mapping[str, float]) -> str:
+    """Return a clause on the largest of the factors by which assumptions move a crossover."""
+    name = max(shifts, key=shifts.__getitem__)
+    factor = f"{float(f'{shifts[name]:.2g}'):g}×"
+    if shifts[name] >= _LARGE_SHIFT:
+        return f", but {name} a crossover moves by {factor}"
+    return f"; crossovers move by up to {factor}" if shifts[name] >= _MIN_SHIFT else ""
 
 
 def _describe_untested(alternatives: Sequence[Alternative]) -> list[str]:

@@ -74,7 +74,9 @@ class Table:
 
     def mark_origin(self, origin: str) -> Table:
         """Return a copy whose title and CSV state ``origin``, or the table itself if that is empty."""
-        return replace(self, title=f"{self.title} ({origin})", origin=origin) if origin else self
+        if not origin:
+            return self
+        return replace(self, title=f"{self.title} ({origin})", origin="; ".join(filter(None, [self.origin, origin])))
 
     @property
     def headings(self) -> list[str]:

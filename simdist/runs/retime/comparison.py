@@ -21,7 +21,7 @@ from simdist.results.compare.assumptions import (
 )
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_runs
 from simdist.results.compare.labels import join_labels
-from simdist.results.compare.timings import list_bandwidths
+from simdist.results.compare.timings import key_without_bandwidth, list_bandwidths
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.run_reader import Run, find_runs
@@ -123,8 +123,10 @@ def compare_alike(
         requested: see :func:`simdist.results.compare.assumptions.select_retimings`.
     """
     # A request for other settings alone keeps the bandwidths that the report would have had.
-    kept = _list_rates(select_retimings(runs)) if 0 < len(requested) <= len(runs) else []
-    runs, alignment = align_gpu_times(select_retimings(runs, requested), simulator)
+    is_one_point = 0 < len(requested) == len({folder.parent for folder in requested})
+    kept = _list_rates(select_retimings(runs)) if is_one_point else []
+    selected = _retime_unfinished(runs, select_retimings(runs, requested), simulator)
+    runs, alignment = align_gpu_times(selected, simulator)
     rates = [*kept, *_list_rates(runs)]
     own = {run.bandwidth for run in runs}
     # Bandwidths that the user chose on another network must not be outnumbered by added ones.
@@ -139,6 +141,19 @@ def compare_alike(
         runs = [_add_bandwidths(run, rates, simulator) if run.path in shown else run for run in runs]
         comparison = compare_runs(runs, target, by)
     return replace(comparison, alignment=alignment)
+
+
+def _retime_unfinished(stored: Sequence[Run], selected: Sequence[Run], simulator: RunSimulator) -> list[Run]:
+    """Retime the runs that ended early, which no command does, like the finished runs that had the same settings."""
+    pairs = [*zip(stored, selected, strict=True)]
+    models = {key_without_bandwidth(own.conditions): shown for own, shown in pairs if shown.changes}
+    runs = [*selected]
+    for at, (own, shown) in enumerate(pairs):
+        if not (own.finished or shown.changes) and (model := models.get(key_without_bandwidth(own.conditions))):
+            with suppress(InputError):  # the conclusion then says that the runs differ
+                changes = list_changes(own.conditions, model.conditions)
+                runs[at] = simulator.apply_changes(own, changes, model.conditions)
+    return runs
 
 
 def _list_rates(runs: Sequence[Run]) -> list[float]:
@@ -172,13 +187,11 @@ def align_gpu_times(runs: Sequence[Run], simulator: RunSimulator) -> tuple[list[
     ]
     if not estimated or "compute.software" in find_subjects(runs):
         return [*runs], ""
-    changes = {"compute.mfu": DEFAULT_MFU}
     aligned = {}
     try:
         for run in estimated:
-            scenario = {**run.scenario, "compute": {**run.scenario["compute"], "software": None}}
-            steps = simulator.simulate(run, changes)
-            retimed = replace(run, scenario=scenario, steps=steps, retimed=(), changes={**run.changes, **changes})
+            compute = {**run.conditions["compute"], "software": None}
+            retimed = simulator.apply_changes(run, {"compute.mfu": DEFAULT_MFU}, {"compute": compute})
             aligned[run] = simulator.add_bandwidths(retimed, [*list_bandwidths(run)])
     except InputError:  # the conclusion then says that the runs differ
         return [*runs], ""

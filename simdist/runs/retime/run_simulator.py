@@ -97,6 +97,12 @@ class RunSimulator:
         BandwidthCurve(simulate_duration).tabulate(rates)
         return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate)} for rate in rates}
 
+    def apply_changes(self, run: Run, changes: Mapping[str, Any], sections: Mapping[str, Any]) -> Run:
+        """Return the run, without its retimings, under overrides that give it the timing ``sections``."""
+        steps = self.simulate(run, changes)
+        scenario = {**run.scenario, **sections}
+        return replace(run, scenario=scenario, steps=steps, retimed=(), changes={**run.changes, **changes})
+
     def add_bandwidths(self, run: Run, rates: Sequence[float]) -> Run:
         """Return the run with a retiming at each of ``rates``."""
         added = []

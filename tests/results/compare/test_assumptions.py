@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 import simdist
+from simdist.errors import RunError
 from simdist.results.compare.assumptions import find_subjects, flatten_assumptions
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.comparison import FIGURE_BUILDERS, write_footnote
@@ -18,6 +19,9 @@ from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
 
 RATES = (1e7, 1e9)
+TEACHER = simdist.Scenario.from_dict(
+    {"steps": 3, "workload": {"name": "teacher"}, "mesh": {"replicas": 2}, "optimizer": {"name": "sgd", "lr": 0.01}}
+)
 H100 = {"compute": {"device": "h100"}}
 
 
@@ -117,12 +121,21 @@ def test_a_recording_without_operators_keeps_its_mfu_under_any_software(write_ru
     assert flatten_assumptions(retimed) == flatten_assumptions(run)
 
 
+def test_a_diverged_run_does_not_undo_a_request(tmp_path):
+    simdist.run(TEACHER, tmp_path / "fine", progress=False)
+    with pytest.raises(RunError):
+        simdist.run(TEACHER, tmp_path / "diverged", settings={"label": "huge", "optimizer.lr": 1e30}, progress=False)
+    grid = {"network.latency": ["2ms"], "network.bandwidth": [*RATES]}
+    simdist.retime(tmp_path / "fine", grid)
+    comparison = build_comparison([tmp_path], retime=grid)
+    assert (comparison.timings.common, comparison.timing_differences) == (RATES, "")
+    first_steps = {steps["simulated_seconds"][0] for steps in comparison.timings.at_bandwidth(1e7).values()}
+    assert (len(comparison.shown), len(first_steps)) == (2, 1)
+
+
 def test_a_method_that_was_not_retimed_gets_the_bandwidths_of_the_others(tmp_path):
-    base = simdist.Scenario.from_dict(
-        {"steps": 3, "workload": {"name": "teacher"}, "mesh": {"replicas": 2}, "optimizer": {"name": "sgd", "lr": 0.01}}
-    )
-    first = simdist.run(base, tmp_path / "first", progress=False, retime={"network.bandwidth": RATES})
-    second = simdist.run(base, tmp_path / "second", settings={"wire.grads": "bf16"}, progress=False)
+    first = simdist.run(TEACHER, tmp_path / "first", progress=False, retime={"network.bandwidth": RATES})
+    second = simdist.run(TEACHER, tmp_path / "second", settings={"wire.grads": "bf16"}, progress=False)
     timings = build_comparison([tmp_path]).timings
     assert set(timings.common) == {*RATES, first.scenario.network.bandwidth}
     [retimed] = second.retime(bandwidth=1e7)

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.compare.target_stops import choose_target_stops
@@ -72,6 +73,38 @@ def test_report_in_a_browser(write_run, tmp_path, page, monkeypatch):
     check_step_breakdown(page)
     check_tables(page)
     check_layout(page)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_losses", [True, False])
+def test_the_page_switches_between_assumptions(write_run, tmp_path, page, monkeypatch, has_losses):
+    for folder, seconds in (("stated", 0.02), ("varied", 0.005)):
+        write_run(f"{folder}/a", retimed=(1e7, 1e10))
+        write_run(f"{folder}/b", optimizer="dion", sent=1e5, flop_seconds=seconds, retimed=(1e7, 1e10))
+    monkeypatch.setattr(Comparison, "lacks_losses", not has_losses)
+    varied = compare([tmp_path / "varied"])
+    stated = replace(compare([tmp_path / "stated"]), alternatives=[Alternative("with <i>x</i>", {"a.b": 1}, varied)])
+    monkeypatch.setattr(html_report, "draw_all", lambda *_: [])
+    page.goto(write_report(stated, tmp_path).as_uri())
+    for option, heading, expected in (
+        (1, ["With", "<i>x</i>"], varied),
+        (0, [], stated),
+        (1, ["With", "<i>x</i>"], varied),
+    ):
+        page.get_by_label("Assumptions").select_option(index=option)
+        assert page.inner_text("#conclusion").split() == [*heading, *state_conclusion(expected).split()]
+        cells = [text for row in build_headline_table(expected).texts for text in row]
+        assert page.locator("#headline td").all_inner_texts() == cells
+        if has_losses:
+            shapes = page.locator("#race .drawn").evaluate("chart => chart.layout.shapes")
+            assert [one["x1"] for one in shapes if one.get("name") == "range"] == [one.high for one in expected.ranges]
+            end = page.locator("#curves .drawn").evaluate("chart => chart.data.at(-1).x.at(-1)")
+            assert end == pytest.approx(expected.timings.steps[expected.runs[1]][1e7]["simulated_seconds"][-1])
+    assert "--retime a.b=1" in page.inner_text("#results")
+    if has_losses:  # another target returns to the stated assumptions
+        move_target(page, stated, 2.0)
+        assert page.get_by_label("Assumptions").input_value() == "0"
+        assert "validation loss 2," in page.inner_text("#conclusion")
 
 
 def check_first_screen(page):

@@ -127,8 +127,8 @@ def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
     ("flop_seconds", "sentence"),
     [
         (0.02, "The winners hold with X."),
-        (0.015, "The winners hold with X; crossovers move by up to 2×."),
-        (0.04, "The winners hold with X; crossovers move by up to 3×."),
+        (0.0175, "The winners hold with X; crossovers move by up to 1.3×."),
+        (0.04, "The winners hold with X, but with X a crossover moves by 3×."),
         (0.005, "The winners change with X (only Dion)."),
     ],
 )
