@@ -205,6 +205,8 @@ def _select_axes(table: LossTable, options: ColumnOptions, metrics: dict[str, st
     others = {name: x for name, x in metrics.items() if options.step_column or name not in (*counters, tokens)}
     if table.layout is LITGPT and not options.step_column:  # Its event files have two columns of steps.
         others.pop("metrics/step", None)
+    if not options.step_column:
+        others = _drop_summary_steps(table, others)
     step = _choose_column(table, others, metric_names.rank_step, options.step_column, "--step-column")
     # A chart's first column is its x-axis, so the user has chosen tokens there too.
     if step is None and not options.token_column and not (exported and tokens == table.names[0]):
@@ -218,6 +220,20 @@ def _select_axes(table: LossTable, options: ColumnOptions, metrics: dict[str, st
         )
     axes = {role: name for role, name in (("step", step), ("tokens", tokens)) if name is not None}
     return axes, step in counters
+
+
+def _drop_summary_steps(table: LossTable, metrics: dict[str, str]) -> dict[str, str]:
+    """Remove the step counters that are never logged with a loss, as in a summary, unless that holds for all."""
+    steps = [name for name, metric in metrics.items() if metric_names.rank_step(metric) is not None]
+    if len(steps) < 2:
+        return metrics
+    losses = [table.get_cells(name) for name, metric in metrics.items() if is_loss(metric)]
+    unused = set(steps)
+    for name in steps:
+        cells = table.get_cells(name)
+        if any(format_label(step) and format_label(x) for loss in losses for step, x in zip(cells, loss, strict=True)):
+            unused.remove(name)
+    return metrics if len(unused) == len(steps) else {name: x for name, x in metrics.items() if name not in unused}
 
 
 def _select_losses(table: LossTable, options: ColumnOptions, metrics: dict[str, str]) -> dict[str, str]:

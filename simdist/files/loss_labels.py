@@ -9,7 +9,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from simdist.files.loss_axes import find_ratio
-from simdist.files.metric_names import Role, infer_role, rank_loss, rank_step
+from simdist.files.loss_layouts import COUNT, OF_TOTAL
+from simdist.files.metric_names import TOTAL_SUFFIX, Role, infer_role, rank_loss, rank_step
 
 #: Also matches nan and inf.
 ANY_NUMBER = r"[-+.\w]+"
@@ -18,7 +19,7 @@ _SPLIT = r"(?:val|valid|validat(?:e|ion|ing)|eval|evaluat(?:e|ion|ing)|dev|test|
 _QUALIFIER = re.compile(rf"(?<![a-z])(?:best|{_SPLIT})(?![a-z]|\.py)", re.IGNORECASE)
 _COUNTER = re.compile(
     r"\b(?P<label>(?P<name>(?:(?:micro|global|optimizer|optim|opt)[ -]|[a-z]{1,20}_)?(?:step|iteration|iter|update)s?)"
-    r"[\s:='\"\[]*)(?P<count>\d{1,3}(?:,\d{3})+|\d+)(?![.\d]\d|\d)",
+    rf"(?:{TOTAL_SUFFIX})?[\s:='\"\[]*)(?P<count>{COUNT})(?![.\d]\d|\d)(?P<total>{OF_TOTAL})?",
     re.IGNORECASE,
 )
 _LOSS = re.compile(
@@ -86,7 +87,7 @@ def _find_counters(line: str) -> dict[str, re.Match[str]]:
 
 
 def _parse_count(match: re.Match[str]) -> int:
-    return int(match["count"].replace(",", "")[:18])
+    return int(re.sub(r"\D", "", match["count"])[:18])
 
 
 def _choose_counter(lines: Sequence[str]) -> str:
@@ -120,7 +121,10 @@ def _build_pattern(line: str, counter: str, group: str) -> str:
     """Return a pattern for a line's losses, with its ``counter`` as ``group``."""
     parts = {}
     if step := _find_counters(line).get(counter):
-        count = r"[\d,]+" if "," in step["count"] else r"\d+"
+        text = step["count"] + (step["total"] or "")
+        separators = "".join(sorted(set(re.findall(r"(?<=\d)[^\d/](?=\d)", text)))).replace("'", r"\x27")
+        count = rf"\d+(?:[{separators}]\d\d\d)*" if separators else r"\d+"
+        count += rf"(?: */ *{count})?" if step["total"] else ""
         name = _name_group(counter) if group == "step" else group
         parts[step.start()] = f"{_escape_label(step)}(?P<{name}>{count})"
     train = _find_loss(line, "train") if group == "step" else None

@@ -7,7 +7,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 NUMBER = r"[-+]?(?:\d+(?:\.\d+)?(?:[eE][-+]?\d+)?|(?i:nan|inf)\b)"
-_STEP = r" *(?P<step>\d+)"
+_SEPARATOR = "[,.'_ \u00a0\u202f]"
+#: A step. Only a comma separates thousands for certain; the others do if the total after them has one too.
+COUNT = rf"(?:\d{{1,3}}(?:(?:,\d{{3}})+|(?:{_SEPARATOR}\d{{3}})+(?= */ *\d{{1,3}}{_SEPARATOR}\d{{3}}))(?!\d)|\d+)"
+#: What follows the step in ``10/120``.
+OF_TOTAL = rf" */ *(?:\d{{1,3}}(?:{_SEPARATOR}\d{{3}})+(?!\d)|\d+)"
+_STEP = rf" *(?P<step>{COUNT})(?:{OF_TOTAL})?"
 _TRAIN = rf" *(?P<train_loss>{NUMBER})"
 _VAL = rf" *(?P<val_loss>{NUMBER})"
 
@@ -63,7 +68,7 @@ LAYOUTS = (
         "Megatron",
         (
             (
-                rf"iteration{_STEP}/ *\d+ \|(?: consumed samples: *(?P<samples>\d+) \|)?"
+                rf"iteration *(?P<step>{COUNT}){OF_TOTAL} \|(?: consumed samples: *(?P<samples>\d+) \|)?"
                 rf"(?: consumed tokens: *(?P<tokens>\d+) \|)?.*? lm[ _]loss:{_TRAIN}"
             ),
             rf"validation loss at iteration{_STEP}(?: on validation set)? \| lm[ _]loss value:{_VAL}",
@@ -96,8 +101,22 @@ LAYOUTS = (
         batch=r"total desired batch size: ([\d,]+)",
     ),
     # train_gpt.py
-    LogLayout("modded-nanogpt", (rf"step:{_STEP}/\d+ train_loss:{_TRAIN}", rf"step:{_STEP}/\d+ val_loss:{_VAL}")),
+    LogLayout(
+        "modded-nanogpt",
+        (rf"step: *(?P<step>{COUNT}){OF_TOTAL} (?:train_loss:{_TRAIN}|val_loss:{_VAL})",),
+    ),
 )
+
+
+def split_count(text: str) -> tuple[int, int | None] | None:
+    """Return a step and the total after it, if any, or None for any other string.
+
+    >>> [split_count(text) for text in ("10/120", "[1 000 / 12 000]", "1,000", "1.5")]
+    [(10, 120), (1000, 12000), (1000, None), None]
+    """
+    if len(text) > 100 or not (match := re.fullmatch(rf"[\[( ]*({COUNT})({OF_TOTAL})?[\]): ]*", text)):
+        return None
+    return int(re.sub(r"\D", "", match[1])), int(re.sub(r"\D", "", match[2])) if match[2] else None
 
 
 def find_text_layout(text: str) -> LogLayout | None:

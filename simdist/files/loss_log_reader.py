@@ -18,7 +18,7 @@ from simdist.files.loss_labels import (
     has_validation_loss,
     suggest_pattern,
 )
-from simdist.files.loss_layouts import TRAINER, LogLayout, find_text_layout
+from simdist.files.loss_layouts import COUNT, OF_TOTAL, TRAINER, LogLayout, find_text_layout, split_count
 from simdist.files.loss_table import LossTable, format_names, tabulate_records
 from simdist.files.metric_names import counts_micro_batches, counts_samples, is_axis, is_loss
 from simdist.files.trainer_log_steps import find_trainer_steps
@@ -27,7 +27,7 @@ _ANSI_ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 _ANY_LOSS = re.compile(r"loss(?: value|[ _/](?:train|val))?[\s:='\"]{1,20}-?(?:\d+\.\d|nan\b|inf\b)", re.IGNORECASE)
 _NOT_FINITE = re.compile(r"loss\W{1,9}(?:nan|inf)\b|nan iterations: +[1-9]", re.IGNORECASE)
 _REST_OF_NUMBER = re.compile(r"\.?\d|[eE][-+]?\d")
-_GROUPED_COUNT = re.compile(r"\d{1,3}(?:,\d{3})+")
+_STEP_OF_TOTAL = re.compile(f"({COUNT}){OF_TOTAL}")
 #: The data split that each group of a pattern stands for.
 _SPLITS = {"loss": "train", "train_loss": "train", "val_loss": "val"}
 
@@ -89,13 +89,12 @@ def parse_loss_log(text: str, path: Path, pattern: str) -> LossTable:
     for _, match, row in matches:
         if axes and "val_step" in row:
             row.setdefault(axes[0], row["val_step"])
-        row.update({name: _remove_commas(row[name]) for name in axes if name in row})
         if not regex.groupindex and "loss" in row and find_qualifier(match.string[: match.start(2)]) in ("val", "test"):
             row["val_loss"] = row.pop("loss")
     notes += _separate_splits(matches)
     step = "step" if "step" in groups else "iter"
-    counted = [one for one in matches if re.fullmatch(r"\d{1,18}", one.row.get(step, ""))]
-    if slower := find_slower_counter([one.match.string for one in counted], [int(one.row[step]) for one in counted]):
+    counted = [(one.match.string, found[0]) for one in matches if (found := split_count(one.row.get(step, "")))]
+    if slower := find_slower_counter([line for line, _ in counted], [count for _, count in counted]):
         notes.append(
             f"the pattern's step advances by {slower[1]:,} for each {slower[0]!r} in the same lines, as if it counted "
             f"micro-batches; if it does, use {_advise(lines)}"
@@ -135,10 +134,6 @@ def _compile(pattern: str) -> re.Pattern[str]:
     )
 
 
-def _remove_commas(count: str) -> str:
-    return count.replace(",", "") if _GROUPED_COUNT.fullmatch(count) else count
-
-
 def _advise(lines: Sequence[str]) -> str:
     layout = find_text_layout("\n".join(lines))
     return suggest_pattern(lines) if layout is None else f"no --loss-pattern, since the layout is {layout.name}'s"
@@ -151,6 +146,8 @@ def _match_layout(lines: Sequence[str], layout: LogLayout) -> list[_Match]:
     for number, line in enumerate(lines, start=1):
         if match := next(filter(None, (pattern.search(line) for pattern in patterns)), None):
             row = {name: value for name, value in match.groupdict().items() if value}
+            if "step" in row:
+                row["step"] = re.sub(r"\D", "", row["step"])
             if not (matches and "step" in row and row == matches[-1].row):
                 matches.append(_Match(number, match, row))
     return matches
@@ -161,7 +158,9 @@ def _read_groups(match: re.Match[str], groups: Mapping[str, int], where: str) ->
     row = {name: match[group].rstrip(".,;") for name, group in groups.items() if match[group]}
     for name, value in row.items():
         start, end = match.span(groups[name])
-        if _REST_OF_NUMBER.match(line, end) or (line[start - 1 : start].isdigit() and line[start].isdigit()):
+        step = _STEP_OF_TOTAL.match(line, start)
+        is_cut = _REST_OF_NUMBER.match(line, end) or (step and end < step.end(1))
+        if is_cut or (line[start - 1 : start].isdigit() and line[start].isdigit()):
             raise InputError(
                 f"{where}: --loss-pattern got {value!r} for {name}, only part of a number in {line!r:.200}; expected a "
                 f"group that matches all of it, such as (?P<{name}>{ANY_NUMBER})"

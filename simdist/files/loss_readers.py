@@ -135,7 +135,7 @@ def _parse_json_line(line: str, path: Path, number: int) -> Any:
 def _parse_csv(text: str, path: Path, axes: Sequence[str]) -> LossTable:
     def is_header(cells: Row) -> bool:
         # "step 10 loss 2.5" is a line of a log.
-        logged = any(is_axis(a) and re.fullmatch(r"[\d/]+[:,]?", b) for a, b in pairwise(cells))
+        logged = any(is_axis(a) and re.fullmatch(r"\d[\d/,]*:?", b) for a, b in pairwise(cells))
         return len(cells) > 1 and not logged and any(is_axis(cell) or find_key(cell, axes) for cell in cells)
 
     is_table = path.suffix.lower() in (".csv", ".tsv")

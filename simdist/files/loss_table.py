@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from simdist.errors import InputError
-from simdist.files.loss_layouts import LogLayout
+from simdist.files.loss_layouts import LogLayout, split_count
 from simdist.units import normalize_number, parse_count
 
 Floats: TypeAlias = NDArray[np.float64]
@@ -87,7 +87,7 @@ class LossTable:
         return self._parse(name, counts=False)
 
     def parse_counts(self, name: str) -> Floats:
-        """Return each row's step or token count, or NaN where it is missing. Suffixes as in ``26B`` are accepted."""
+        """Return each row's step or token count, such as ``26B`` or ``10/120``, or NaN where it is missing."""
         rows, values = self._parse(name, counts=True)
         for row in rows[~(np.isnan(values) | ((values >= 0) & (values < _MAX_COUNT) & (values == values.round())))]:
             raise InputError(
@@ -126,6 +126,8 @@ class LossTable:
             return None
         if not isinstance(cell, (str, bool)):
             return float(cell)
+        if counts and not (self.decimal_comma and "/" not in text) and (found := split_count(str(cell))):
+            return float(found[0])
         # A loss of 2.456 is not in the thousands, whatever the file's other numbers look like.
         text = self.normalize(text) if counts or "," in text else text
         try:

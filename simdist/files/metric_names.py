@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import product
 from typing import Literal, TypeAlias
 
 from simdist.units import normalize_characters
@@ -24,6 +25,8 @@ _STEPS = (
     r"(?:iter|iteration|update)s?(?: num)?",
     r"(?:current|completed|optim|update) steps?|step (?:count|num)",
 )
+#: The second half of a name such as ``global_step/max_steps``, whose values look like ``10/120``.
+TOTAL_SUFFIX = r" ?/ ?(?:max|total|num)(?:[ _]?(?:train[ _])?(?:step|iter|iteration|update)s?)?"
 _SAMPLES = r"(?:(?:n|num|total|global|consumed|seen|train) )*(?:samples|examples|sequences)(?: (?:seen|consumed))?"
 _TOKENS = (
     r"(?:(?:n|num|total|input|consumed|seen|train|trained|cumulative) )*tokens?(?: (?:seen|consumed|count|total))?"
@@ -86,9 +89,15 @@ def rank_loss(name: str, role: Role) -> int | None:
 
 
 def rank_step(name: str) -> int | None:
-    """Rank a name as the step counter, lowest first; return None if it is not a candidate."""
-    text = " ".join(split_words(name))
-    return next((rank for rank, pattern in enumerate(_STEPS) if re.fullmatch(_PREFIX + pattern, text)), None)
+    """Rank a name as the step counter, lowest first; return None if it is not a candidate.
+
+    >>> [rank_step(name) for name in ("train/num_steps", "step", "global_step/max_steps", "max_steps")]
+    [0, 1, 4, None]
+    """
+    texts = [" ".join(split_words(x)) for x in (name, re.sub(f"(?i){TOTAL_SUFFIX}$", "", name))]
+    return next(
+        (rank for rank, (text, x) in enumerate(product(texts, _STEPS)) if re.fullmatch(_PREFIX + x, text)), None
+    )
 
 
 def rank_tokens(name: str) -> int | None:
