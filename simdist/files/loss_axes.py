@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from pathlib import PurePath
 from typing import NamedTuple
 
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.files.loss_columns import Selection, get_metric
-from simdist.files.loss_table import Floats, Integers, LossTable, Series
+from simdist.files.loss_columns import Selection
+from simdist.files.loss_table import Floats, LossTable, Series
 
 #: Published token counts are rounded, and some loggers omit each sequence's first token.
 _BATCH_TOLERANCE = 0.02
 #: TensorBoard stores token counts in float32.
-_FLOAT32_EPSILON = 2.0**-23
-#: The shortest logging interval at which steps such as 4, 9, 14 indicate a zero-based counter.
-_MIN_INTERVAL = 5
+FLOAT32_EPSILON = 2.0**-23
 
 
 class Batch(NamedTuple):
@@ -56,22 +53,22 @@ def find_ratio(fast: Floats, slow: Floats, exact: bool = False) -> int | None:
     # The first estimate suits a few steps, and the second counters with an offset.
     for ratio in ((fast[slow > 0] // slow[slow > 0]).min(), round(np.ptp(fast) / max(1, np.ptp(slow)))):
         spread = np.ptp(fast - ratio * slow)
-        if ratio and (spread <= 2 * _FLOAT32_EPSILON * fast.max() if exact else spread < ratio):
+        if ratio and (spread <= 2 * FLOAT32_EPSILON * fast.max() if exact else spread < ratio):
             return int(ratio)
     return None
 
 
-def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: bool) -> int | None:
+def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: bool) -> None:
     """Check a table's tokens against its steps.
 
     Args:
         selection: a table with both columns.
-        steps: each row's step, or NaN.
+        steps: each row's completed steps, or NaN.
         batch: the plan's batch, whose tokens must be known.
         trust_steps: whether to accept a varying number of tokens per step, as when padding is not counted.
 
-    Returns:
-        1 if the tokens show that steps count from zero, 0 if from one, and None if they show neither.
+    Raises:
+        BatchMismatchError: if they show another batch than the plan's.
     """
     table, columns = selection.table, selection.columns
     tokens_per_step = batch.tokens
@@ -80,11 +77,8 @@ def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: 
     both = ~np.isnan(steps + tokens)
     steps, last = np.unique(steps[both][::-1], return_index=True)
     tokens = tokens[both][::-1][last]
-    if not tokens.any() or not steps.any():
-        return None
-    for offset in (0, 1):
-        if np.allclose(tokens, (steps + offset) * tokens_per_step, rtol=_FLOAT32_EPSILON, atol=0):
-            return offset
+    if not tokens.any() or not steps.any() or np.allclose(tokens, steps * tokens_per_step, FLOAT32_EPSILON, atol=0):
+        return
     if len(steps) == 1:
         steps, tokens = np.append(0.0, steps), np.append(0.0, tokens)
     if np.mean(np.diff(tokens) < 0) > 0.25 or tokens.min() == tokens.max():  # The column counts each batch.
@@ -102,7 +96,7 @@ def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: 
     ):
         if measured != tokens_per_step or not constant:
             table.notes.append(f"found {found}; used the steps with the plan's {tokens_per_step:,}")
-        return None
+        return
     hint = ""
     if selection.counts_log_calls:
         hint = f". If W&B's step counts log calls, use only the tokens: --token-column {columns['tokens']!r}"
@@ -111,19 +105,6 @@ def check_batch(selection: Selection, steps: Floats, batch: Batch, trust_steps: 
     elif table.layout is None and measured * (batch.accumulate or 1) == tokens_per_step:
         hint = f". If {columns['step']!r} counts micro-batches, use the tokens: --token-column {columns['tokens']!r}"
     raise BatchMismatchError(f"{table.source}: got {found}; expected the plan's {tokens_per_step:,}{hint}", measured)
-
-
-def is_zero_based(table: LossTable, column: str, steps: Integers) -> bool:
-    """Return whether ascending ``steps`` come from a logger that, like Lightning, logs before it counts the step."""
-    if get_metric(column) == "trainer/global_step" or "hp_metric" in table.names:
-        return True
-    lightning = column == "step" and "epoch" in table.names and PurePath(table.source).name == "metrics.csv"
-    if lightning and steps[:2].tolist() == [0, 1]:
-        return True
-    interval = int(np.gcd.reduce(steps + 1))
-    if len(steps) < 2 or interval != np.diff(steps).min():
-        return False
-    return interval > 1 if lightning else interval >= _MIN_INTERVAL and len(steps) > 2
 
 
 def convert_tokens(table: LossTable, series: Series, tokens_per_step: int) -> Series:

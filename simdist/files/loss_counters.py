@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import PurePath
 from typing import NamedTuple
 
@@ -12,8 +13,12 @@ from simdist.errors import InputError
 from simdist.files.loss_axes import Batch, BatchMismatchError, convert_tokens, find_ratio
 from simdist.files.loss_columns import ColumnOptions, Selection, get_metric
 from simdist.files.loss_layouts import LITGPT
+from simdist.files.loss_offsets import Counter, align_counter, list_counters
 from simdist.files.loss_table import Floats, LossTable, Series
-from simdist.files.metric_names import counts_micro_batches, counts_samples, rank_step, split_words
+from simdist.files.metric_names import counts_micro_batches, counts_samples, is_step_counter, rank_step, split_words
+
+#: The tags of DeepSpeed's monitor and of Megatron.
+_TAG_UNIT = re.compile(r"train samples (train|eval) loss|(loss( validation)? vs tokens|vs samples)( value)?$")
 
 
 class Axis(NamedTuple):
@@ -23,44 +28,59 @@ class Axis(NamedTuple):
         column: the column that the positions come from.
         positions: shape ``(rows,)``, NaN where missing. A micro-batch within a step has a fractional position.
         origin: a phrase for the user, if the positions are known to be completed optimizer steps.
+        decision: a clause for the user on whether the column counts from zero, or an empty string.
+        matches: the other columns that advance in proportion to it.
     """
 
     column: str
     positions: Floats
     origin: str | None = None
+    decision: str = ""
+    matches: Sequence[str] = ()
 
 
 def read_axis(selection: Selection, options: ColumnOptions, batch: Batch) -> Axis:
-    """Return the x-axis, with micro-batches converted to optimizer steps.
+    """Return the x-axis, counted from one, with micro-batches converted to optimizer steps.
 
     Raises:
         InputError: if the file does not show which counter is the optimizer's, or how many micro-batches a step has.
     """
     table = selection.table
     column = selection.columns.get("step") or selection.columns["tokens"]
-    axis = Axis(column, table.parse_counts(column), table.step_origin if column == "step" else None)
-    if "step" not in selection.columns or counts_samples(get_metric(column)):
+    counter = Counter(column, table.parse_counts(column))
+    axis = Axis(column, counter.counts, table.step_origin if column == "step" else None)
+    losses = [name for role, name in selection.columns.items() if role in ("train", "validation")]
+    if any(_find_tag_unit(selection, name) for name in losses) or "step" not in selection.columns:
         return axis
+    if counts_samples(get_metric(column)):
+        aligned = align_counter(selection, counter._replace(per_step=batch.samples or 1), batch)
+        return Axis(column, aligned.counts, None, aligned.decision)
     if table.layout is LITGPT and "iter" in table.names:
         return _read_litgpt_axis(selection, axis, batch)
-    ratio = _measure_counts_per_step(selection, axis.positions, batch)
-    only_tokens = options.token_column and not options.step_column
-    if counts_micro_batches(get_metric(column)) or (only_tokens and ratio and 1 < ratio == batch.accumulate):
-        return _divide(table, axis, ratio, batch)
-    return _compare_counters(selection, axis, options, is_confirmed=ratio == 1)
+    ratio = _measure_counts_per_step(selection, counter.counts, batch)
+    if counts_micro_batches(get_metric(column)):
+        return _divide(selection, counter, ratio, batch)
+    if ratio and 1 < ratio == batch.accumulate and not options.step_column:
+        # Either the counter has micro-batches, or the plan's batch is wrong. Fabric's loops log under "iter" - 1.
+        is_fabric = "iter" in table.names and set(_subtract(table.try_parse_counts("iter"), counter.counts)) == {1}
+        if options.token_column or is_fabric:
+            return _divide(selection, counter, ratio, batch)
+    if faster := _compare_counters(selection, axis, options, is_confirmed=ratio == 1):
+        aligned = align_counter(selection, faster, batch)
+        steps = aligned.counts / faster.per_step
+        # The selected counter may be the index of the step in progress.
+        lags = _subtract(np.where(steps % 1 == 0, steps, np.nan), counter.counts)
+        steps = np.where(np.isnan(steps), counter.counts + (set(lags) == {1}), steps)
+        return Axis(column, steps, f"{faster.name!r} at {faster.per_step:,} per {column!r}", aligned.decision)
+    if axis.origin is not None:
+        return axis
+    aligned = align_counter(selection, counter, batch)
+    return Axis(column, aligned.counts, None, aligned.decision, aligned.matches)
 
 
-def _read_counter(table: LossTable, name: str) -> Floats:
-    """Return a column that was not selected, which is all NaN unless it holds counts."""
-    try:
-        return table.parse_counts(name)
-    except InputError:
-        return np.full(table.length, np.nan)
-
-
-def _list_metrics(table: LossTable) -> dict[str, str]:
-    """Return the metric in each column of the selected run."""
-    return {x: get_metric(x) for x in table.names if x in (get_metric(x), f"{table.run} - {get_metric(x)}")}
+def _subtract(first: Floats, second: Floats) -> Floats:
+    """Return the differences of two counters in the rows that have both."""
+    return (first - second)[~np.isnan(first + second)]
 
 
 def _measure_counts_per_step(selection: Selection, counts: Floats, batch: Batch) -> int | None:
@@ -71,19 +91,22 @@ def _measure_counts_per_step(selection: Selection, counts: Floats, batch: Batch)
     return batch.tokens // tokens if tokens and batch.tokens % tokens == 0 else None
 
 
-def _divide(table: LossTable, axis: Axis, measured: int | None, batch: Batch) -> Axis:
-    """Convert an axis of micro-batches, of which a step has ``measured``, or else as many as in the plan."""
+def _divide(selection: Selection, counter: Counter, measured: int | None, batch: Batch) -> Axis:
+    """Convert a counter of micro-batches, of which a step has ``measured``, or else as many as in the plan."""
+    table = selection.table
+    name = counter.name
     ratio = measured or batch.accumulate
     if ratio is None:
         raise InputError(
-            f"{table.source}: got {axis.column!r}, which counts micro-batches; expected a log with optimizer steps, or "
-            "one with tokens and --set launch.tokens_per_step=N"
+            f"{table.source}: got {name!r}, which counts micro-batches; expected a log with optimizer steps, or one "
+            "with tokens and --set launch.tokens_per_step=N"
         )
     if measured is None:
         table.notes.append(
-            f"{axis.column!r} counts micro-batches; assumed the plan's {ratio} per step, which --set accumulate changes"
+            f"{name!r} counts micro-batches; assumed the plan's {ratio} per step, which --set accumulate changes"
         )
-    return Axis(axis.column, axis.positions / ratio, f"{axis.column!r} at {ratio:,} micro-batches per step")
+    aligned = align_counter(selection, counter._replace(per_step=ratio), batch)
+    return Axis(name, aligned.counts / ratio, f"{name!r} at {ratio:,} micro-batches per step", aligned.decision)
 
 
 def _read_litgpt_axis(selection: Selection, axis: Axis, batch: Batch) -> Axis:
@@ -93,8 +116,8 @@ def _read_litgpt_axis(selection: Selection, axis: Axis, batch: Batch) -> Axis:
     if table.step_origin is not None:
         trained = table.parse_losses("train_loss")[0]
         ratio = find_ratio(counts[trained], table.parse_counts("step")[trained])
-        return _divide(table, Axis("iter", counts), ratio, batch) if ratio else axis
-    ratios = {x: find_ratio(counts, _read_counter(table, x)) for x in table.names if rank_step(x) is not None}
+        return _divide(selection, Counter("iter", counts), ratio, batch) if ratio else axis
+    ratios = {x: find_ratio(counts, table.try_parse_counts(x)) for x in table.names if rank_step(x) is not None}
     ratio = max(filter(None, ratios.values()), default=1)
     # The CSV logger overwrites the step with its own x-axis, which pretraining counts from zero.
     own = next((name for name in ("trainer/global_step", "step") if ratios.get(name) == 1), None)
@@ -106,7 +129,7 @@ def _read_litgpt_axis(selection: Selection, axis: Axis, batch: Batch) -> Axis:
         counts = logged + np.nanmax(counts - logged)
         if is_final:  # The final evaluation is logged without an offset, or without a position.
             counts[-1] = np.nanmax([*counts[:-1], logged[-1]])
-    return _divide(table, Axis("iter", counts), measured, batch)
+    return _divide(selection, Counter("iter", counts), measured, batch)
 
 
 def _find_update_interval(table: LossTable, counts: Floats) -> int | None:
@@ -120,14 +143,13 @@ def _find_update_interval(table: LossTable, counts: Floats) -> int | None:
     return interval if len(changed) > 1 and interval > np.gcd.reduce(logged) else None
 
 
-def _compare_counters(selection: Selection, axis: Axis, options: ColumnOptions, is_confirmed: bool) -> Axis:
-    """Check the axis against each other counter that advances in proportion to it."""
+def _compare_counters(selection: Selection, axis: Axis, options: ColumnOptions, is_confirmed: bool) -> Counter | None:
+    """Check the axis against the other counters, and return one of micro-batches if it places more rows."""
     table = selection.table
-    for name, metric in _list_metrics(table).items():
-        is_counter = rank_step(metric) is not None or counts_micro_batches(metric)
-        if not is_counter or name == axis.column or metric in ("_step", "Step"):  # W&B's own count log calls.
+    for name in list_counters(selection):
+        if name == axis.column or not is_step_counter(get_metric(name)):
             continue
-        other = _read_counter(table, name)
+        other = table.try_parse_counts(name)
         both = ~np.isnan(other + axis.positions)
         steps = len(np.unique(axis.positions[both]))
         counts = len(np.unique(other[both]))
@@ -135,8 +157,7 @@ def _compare_counters(selection: Selection, axis: Axis, options: ColumnOptions, 
             continue
         if (ratio := find_ratio(other, axis.positions) or 1) > 1:
             if counts > steps or (np.isnan(axis.positions) & ~np.isnan(other)).any():
-                positions = np.where(np.isnan(other), axis.positions, other / ratio)
-                return Axis(axis.column, positions, f"{name!r} at {ratio:,} per {axis.column!r}")
+                return Counter(name, other, ratio)
         elif (ratio := find_ratio(axis.positions, other) or 1) > 1:
             found = f"{axis.column!r} advances by {ratio:,} for each {name!r}, as if it counted micro-batches"
             if not (options.step_column or is_confirmed or rank_step(get_metric(axis.column)) == 0):
@@ -145,7 +166,18 @@ def _compare_counters(selection: Selection, axis: Axis, options: ColumnOptions, 
                     f"or --step-column {axis.column!r}"
                 )
             table.notes.append(f"{found}; if it does, use --step-column {name!r}")
-    return axis
+    return None
+
+
+def _find_tag_unit(selection: Selection, column: str) -> str | None:
+    """Return the words of a loss's tag that say it is logged against samples or tokens, if it has any."""
+    table = selection.table
+    if split_words(get_metric(selection.columns.get("step", ""))) != ["step"]:
+        return None
+    # A tracker calls every x-axis a step, so the unit is in the tag, which a download has in its file name.
+    tag = get_metric(column) if len(table.names) > 3 else f"{PurePath(table.source).stem} {column}"
+    match = _TAG_UNIT.search(" ".join(split_words(tag)))
+    return match[0] if match else None
 
 
 def convert_unit(selection: Selection, series: Series, batch: Batch, trust_batch: bool) -> tuple[Series, str] | None:
@@ -160,22 +192,19 @@ def convert_unit(selection: Selection, series: Series, batch: Batch, trust_batch
     """
     table = selection.table
     axis = selection.columns.get("step") or selection.columns["tokens"]
-    # A tracker calls every x-axis a step, so the unit is in the tag, which a download has in its file name.
-    tag = get_metric(series.column) if len(table.names) > 3 else f"{PurePath(table.source).stem} {series.column}"
-    tag = " ".join(split_words(tag)) if split_words(get_metric(axis)) == ["step"] else ""
-    if "step" not in selection.columns or re.search(r"loss( validation)? vs tokens( value)?$", tag):
+    unit = _find_tag_unit(selection, series.column)
+    if "step" not in selection.columns or (unit and "tokens" in unit):
         if batch.tokens is None:
             raise InputError(
                 f"{table.source}: got only tokens ({axis!r}); expected --step-column, or the script's global batch as "
                 "--set launch.tokens_per_step=N"
             )
         return convert_tokens(table, series, batch.tokens), f"{axis!r} at {batch.tokens:,} tokens per step"
-    is_monitor = bool(re.search(r"train samples (train|eval) loss", tag))
-    if not (is_monitor or re.search(r"vs samples( value)?$", tag) or counts_samples(get_metric(axis))):
+    if not (unit or counts_samples(get_metric(axis))):
         return None
     spacing = int(np.gcd.reduce(series.positions))
     # DeepSpeed's monitor logs the training loss in every step.
-    is_dense = is_monitor and "samples train loss" in tag and len(series.rows) > 2
+    is_dense = unit == "train samples train loss" and len(series.rows) > 2
     size = batch.samples or (spacing if is_dense else None)
     found = f"{table.source}: got {series.column!r} against samples, in multiples of {spacing:,}"
     if size is None:
@@ -194,8 +223,8 @@ def convert_unit(selection: Selection, series: Series, batch: Batch, trust_batch
 def review_steps(selection: Selection, axis: Axis, batch: Batch) -> None:
     """Add a note if the samples in a file without tokens contradict the plan, or if nothing confirms a vague axis."""
     table = selection.table
-    for name in (name for name, metric in _list_metrics(table).items() if counts_samples(metric)):
-        samples = _read_counter(table, name)
+    for name in (name for name in list_counters(selection) if counts_samples(get_metric(name))):
+        samples = table.try_parse_counts(name)
         both = np.flatnonzero(~np.isnan(samples + axis.positions))
         advances = np.sign(np.diff(axis.positions[both]))
         is_cumulative = advances.any() and (np.sign(np.diff(samples[both])) == advances).all()

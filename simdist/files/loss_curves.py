@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from simdist.errors import InputError
-from simdist.files.loss_axes import Batch, BatchMismatchError, check_batch, is_zero_based
+from simdist.files.loss_axes import Batch, BatchMismatchError, check_batch
 from simdist.files.loss_columns import ColumnOptions, Selection, get_metric, select_columns
 from simdist.files.loss_counters import Axis, convert_unit, read_axis, review_steps
 from simdist.files.loss_readers import read_loss_table
 from simdist.files.loss_restarts import drop_reevaluations, sort_points
-from simdist.files.loss_table import Floats, Integers, LossTable, Series, format_label, format_names
+from simdist.files.loss_table import Floats, LossTable, Series, format_label, format_names
 from simdist.files.metric_names import is_perplexity
 from simdist.files.tensorboard_reader import find_event_files, is_event_source, read_event_files
 from simdist.machine.gc_control import disable_full_gc
@@ -176,12 +176,10 @@ def _read_steps(selection: Selection, batch: Batch, options: ColumnOptions) -> t
         if converted := convert_unit(selection, series, batch, bool(options.step_column)):
             curves[role], origins[role] = converted
     if counted := [role for role in curves if role not in origins]:
-        densest = max((curves[role].positions for role in counted), key=len)
-        offset = _check_steps(selection, axis, densest, batch, options)
-        for role in counted:
-            curves[role] = curves[role]._replace(positions=curves[role].positions + offset)
-            origins[role] = axis.origin or repr(axis.column)
-    return curves, " and ".join(dict.fromkeys(origins.values()))
+        _check_steps(selection, axis, batch, options)
+        origins |= dict.fromkeys(counted, axis.origin or repr(axis.column))
+    origin = " and ".join(dict.fromkeys(origins.values()))
+    return curves, f"{origin}; {axis.decision}" if axis.decision else origin
 
 
 def _read_points(selection: Selection, axis: Axis) -> dict[str, Series]:
@@ -204,27 +202,18 @@ def _drop_micro_batches(series: Series, axis: Axis) -> Series:
     return series.take(~(advances & (np.diff(series.positions, prepend=-1) == 0)))
 
 
-def _check_steps(selection: Selection, axis: Axis, logged: Integers, batch: Batch, options: ColumnOptions) -> int:
-    """Check an axis of steps against the plan's batch, and return 1 if it counts from zero and otherwise 0."""
-    table = selection.table
-    offset = None
-    if "tokens" in selection.columns and batch.tokens is not None:
-        trust_steps = bool(options.step_column and not options.token_column)
-        offset = check_batch(selection, axis.positions, batch, trust_steps)
-    else:
+def _check_steps(selection: Selection, axis: Axis, batch: Batch, options: ColumnOptions) -> None:
+    """Check an axis of steps against the plan's batch."""
+    tokens = selection.columns.get("tokens") if batch.tokens is not None else None
+    if tokens is None:
         review_steps(selection, axis, batch)
-    if axis.origin is not None:
-        return 0
-    if offset is None and selection.counts_log_calls:
-        table.notes.append(
+    else:
+        check_batch(selection, axis.positions, batch, bool(options.step_column and not options.token_column))
+    if selection.counts_log_calls and axis.origin is None and tokens not in axis.matches:
+        selection.table.notes.append(
             f"assumed that {axis.column!r} counts optimizer steps. W&B counts log calls unless wandb.log is given "
             "step=; without that, export the chart with the trainer's step or tokens as its x-axis"
         )
-    if offset is None:
-        offset = int(is_zero_based(table, axis.column, logged))
-    if offset:
-        table.notes.append(f"added 1 to {axis.column!r}, which counts from zero")
-    return offset
 
 
 def _read_series(table: LossTable, column: str, axis: str, positions: Floats) -> Series:

@@ -98,6 +98,13 @@ class LossTable:
         counts[rows] = values
         return counts
 
+    def try_parse_counts(self, name: str) -> Floats:
+        """Return :meth:`parse_counts` of a column that was not selected, which is all NaN unless it holds counts."""
+        try:
+            return self.parse_counts(name)
+        except InputError:
+            return np.full(self.length, np.nan)
+
     def _parse(self, name: str, counts: bool) -> tuple[Integers, Floats]:
         if self.names.count(name) > 1:
             raise InputError(f"{self.source}: got {self.names.count(name)} columns {name!r}; expected distinct names")

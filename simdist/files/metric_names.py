@@ -116,6 +116,11 @@ def counts_micro_batches(name: str) -> bool:
     return re.fullmatch(_PREFIX + r"micro ?(?:steps?|iters?|batch(?:es)?)", " ".join(split_words(name))) is not None
 
 
+def is_step_counter(name: str) -> bool:
+    """Return whether a name refers to steps or micro-batches."""
+    return rank_step(name) is not None or counts_micro_batches(name)
+
+
 def is_axis(name: str) -> bool:
     """Return whether a name refers to steps or tokens."""
     return rank_step(name) is not None or rank_tokens(name) is not None
