@@ -214,9 +214,11 @@ def _select_axes(table: LossTable, options: ColumnOptions, metrics: dict[str, st
     if step is None and tokens is None:
         step = next((name for name, x in metrics.items() if counts_samples(x) or counts_micro_batches(x)), None)
     if step is None and tokens is None:
+        epochs = ". Epochs do not determine steps; the Trainer's trainer_state.json has both"
         raise InputError(
             f"{table.source}: got no steps or tokens among the columns {format_names(metrics)}; expected a column such "
             "as 'step' or 'tokens': select another with --step-column NAME or --token-column NAME"
+            f"{epochs if _find_named(table, ['epoch', 'train epoch']) else ''}"
         )
     axes = {role: name for role, name in (("step", step), ("tokens", tokens)) if name is not None}
     return axes, step in counters

@@ -47,6 +47,7 @@ def read_axis(selection: Selection, options: ColumnOptions, batch: Batch) -> Axi
     """
     table = selection.table
     column = selection.columns.get("step") or selection.columns["tokens"]
+    _check_epoch_axis(selection, column)
     counter = Counter(column, table.parse_counts(column))
     axis = Axis(column, counter.counts, table.step_origin if column == "step" else None)
     losses = [name for role, name in selection.columns.items() if role in ("train", "validation")]
@@ -76,6 +77,22 @@ def read_axis(selection: Selection, options: ColumnOptions, batch: Batch) -> Axi
         return axis
     aligned = align_counter(selection, counter, batch)
     return Axis(column, aligned.counts, None, aligned.decision, aligned.matches)
+
+
+def _check_epoch_axis(selection: Selection, column: str) -> None:
+    """Reject an axis of epochs, unless each can be one step, as in full-batch training."""
+    table = selection.table
+    if {"epoch", "epochs"}.isdisjoint(split_words(get_metric(column))):
+        return
+    epochs = table.try_parse_counts(column)
+    steps = [name for name in list_counters(selection) if is_step_counter(get_metric(name))]
+    finer = [name for name in steps if len(set(_subtract(table.try_parse_counts(name), epochs))) > 1]
+    if finer or table.layout or np.isnan(epochs).all():
+        remedy = f"--step-column {finer[0]!r}" if finer else "a file with steps or tokens, such as trainer_state.json"
+        raise InputError(
+            f"{table.source}: got {column!r} as the axis, which counts epochs, not steps; expected {remedy}"
+        )
+    table.notes.append(f"assumed that {column!r} counts optimizer steps, although it is named as epochs")
 
 
 def _subtract(first: Floats, second: Floats) -> Floats:
@@ -237,9 +254,7 @@ def review_steps(selection: Selection, axis: Axis, batch: Batch) -> None:
                 )
             return
     words = set(split_words(get_metric(axis.column)))
-    if words & {"epoch", "epochs"}:
-        table.notes.append(f"assumed that {axis.column!r} counts optimizer steps, although it is named as epochs")
-    elif axis.origin is None and (batch.accumulate or 1) > 1 and words & {"iter", "iteration", "batch", "batches"}:
+    if axis.origin is None and (batch.accumulate or 1) > 1 and words & {"iter", "iteration", "batch", "batches"}:
         table.notes.append(
             f"assumed that {axis.column!r} counts optimizer steps; if it counts micro-batches, name it 'micro_step'"
         )

@@ -51,9 +51,11 @@ def parse_known_log(text: str, path: Path) -> LossTable | None:
     rows = {one.number: one.row for one in matches}
     origin = "'step'"
     if layout is TRAINER:
-        steps, origin = find_trainer_steps(lines, rows, str(path))
-        for row, step in zip(rows.values(), steps, strict=True):
-            row["step"] = str(step)
+        steps, origin, assumptions = find_trainer_steps(lines, rows, str(path))
+        notes += assumptions
+        matches = [one for one in matches if one.number in steps]
+        for number, step in steps.items():
+            rows[number]["step"] = str(step)
     indexed = [row for row in rows.values() if "index" in row]
     # Copies of a script often count from one instead.
     offset = any(int(row["index"]) == 0 for row in indexed)
