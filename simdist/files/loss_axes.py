@@ -50,8 +50,11 @@ def find_ratio(fast: Floats, slow: Floats, exact: bool = False) -> int | None:
     slow = slow[both]
     if not slow.any():
         return None
+    slope = round(np.ptp(fast) / max(1, np.ptp(slow)))
+    if slope > 1 and set(slope * (slow + 1) - fast) in ({0}, {1}):  # The slow counter starts at zero.
+        return slope
     # The first estimate suits a few steps, and the second counters with an offset.
-    for ratio in ((fast[slow > 0] // slow[slow > 0]).min(), round(np.ptp(fast) / max(1, np.ptp(slow)))):
+    for ratio in ((fast[slow > 0] // slow[slow > 0]).min(), slope):
         spread = np.ptp(fast - ratio * slow)
         if ratio and (spread <= 2 * FLOAT32_EPSILON * fast.max() if exact else spread < ratio):
             return int(ratio)

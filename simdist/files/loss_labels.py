@@ -150,6 +150,6 @@ def _name_group(counter: str) -> str:
 
 def _escape_label(match: re.Match[str]) -> str:
     """Return a pattern for a label with any padding, which does not match the end of a longer label before it."""
-    pattern = r"\b" + re.sub(r"\s+", r"\\s*", re.sub(r"['\"\[]", ".", match["label"]))
+    pattern = r"\b" + re.sub(r"\s+", r"\\s*", re.sub(r"['\"\[]", ".", match["label"]) + " ")
     longer = re.findall(rf"([A-Za-z]+[ /-]){pattern}", match.string[: match.start()])
     return "".join(f"(?<!{word})" for word in longer) + pattern

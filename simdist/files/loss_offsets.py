@@ -195,5 +195,9 @@ def _find_one_based_rows(counts: Floats, train: Integers, validation: Integers) 
     """Return the evaluations that were logged after the counter advanced, as at the start of the next step."""
     previous = np.append(-1, counts[train])[np.searchsorted(train, validation)]
     logged = counts[validation].astype(np.int64)
-    is_zero_based = _find_interval(np.unique(logged[logged > 0])) > 1
-    return validation[(logged == previous + 1) & ((logged == 0) | (not is_zero_based))]
+    is_ahead = logged == previous + 1
+    if _find_interval(np.unique(logged[logged > 0])) > 1:
+        is_ahead &= logged == 0
+    elif not is_ahead.all():  # A few are ahead by chance, except before and after training.
+        is_ahead &= (logged == 0) | (validation > train[-1])
+    return validation[is_ahead]

@@ -125,6 +125,13 @@ def _list_steps(
     def fits(steps: Floats, following: float) -> bool:
         return bool(following >= due and (low <= steps).all() and (steps <= high).all() and (np.diff(steps) > 0).all())
 
+    if (
+        is_train
+        and not run.start
+        and run.intervals.get(kind, 1) == 1
+        and fits(steps := np.arange(1.0, len(rows) + 1), len(rows) + 1)
+    ):
+        yield steps, 1  # logging_first_step adds no line if every step is logged.
     # logging_first_step and eval_on_start add a line at the start, and the last step may be evaluated too.
     heads = [[1] * first for first in run.first_step if not (first and run.start)] if is_train else [[], [run.start]]
     tails = [[]] if is_train or not run.total else [[], [run.total]]

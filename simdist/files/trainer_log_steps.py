@@ -17,7 +17,7 @@ from simdist.files.loss_table import Floats, Integers
 from simdist.files.metric_names import TOTAL_SUFFIX
 from simdist.files.trainer_log_schedules import EpochLength, PrintedRun, list_schedules
 
-_OWN_STEP = re.compile(rf"'((?:global_)?step(?:{TOTAL_SUFFIX})?)': '?({COUNT})")
+_OWN_STEP = re.compile(rf"'((?:global_)?step(?:{TOTAL_SUFFIX})?)': ['\[ ]*({COUNT})")
 #: The training bar has no description, unlike those that load data and weights.
 _PROGRESS_BAR = re.compile(r" *\d+%\|[^|]*\| *(\d{1,12})/(\d+) \[")
 #: tqdm clears its bar, prints a row and redraws the bar within this many lines.
