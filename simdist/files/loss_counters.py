@@ -64,6 +64,11 @@ def read_axis(selection: Selection, options: ColumnOptions, batch: Batch) -> Axi
     if ratio and 1 < ratio == batch.accumulate and not options.step_column:
         # Either the counter has micro-batches, or the plan's batch is wrong. Fabric's loops log under "iter" - 1.
         is_fabric = "iter" in table.names and set(_subtract(table.try_parse_counts("iter"), counter.counts)) == {1}
+        if is_fabric and not options.token_column:
+            table.notes.append(
+                f"assumed that {column!r} counts micro-batches; if not, {selection.columns['tokens']!r} contradicts "
+                "the plan's batch"
+            )
         if options.token_column or is_fabric:
             return _divide(selection, counter, ratio, batch)
     if faster := _compare_counters(selection, axis, options, is_confirmed=ratio == 1):
@@ -87,7 +92,7 @@ def _check_epoch_axis(selection: Selection, column: str) -> None:
     epochs = table.try_parse_counts(column)
     steps = [name for name in list_counters(selection) if is_step_counter(get_metric(name))]
     finer = [name for name in steps if len(set(_subtract(table.try_parse_counts(name), epochs))) > 1]
-    if finer or table.layout or np.isnan(epochs).all():
+    if finer or (table.layout and not steps) or np.isnan(epochs).all():
         remedy = f"--step-column {finer[0]!r}" if finer else "a file with steps or tokens, such as trainer_state.json"
         raise InputError(
             f"{table.source}: got {column!r} as the axis, which counts epochs, not steps; expected {remedy}"

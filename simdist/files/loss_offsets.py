@@ -200,4 +200,4 @@ def _find_one_based_rows(counts: Floats, train: Integers, validation: Integers) 
         is_ahead &= logged == 0
     elif not is_ahead.all():  # A few are ahead by chance, except before and after training.
         is_ahead &= (logged == 0) | (validation > train[-1])
-    return validation[is_ahead]
+    return np.compress(is_ahead, validation)

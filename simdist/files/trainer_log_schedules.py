@@ -160,7 +160,7 @@ def _list_steps(
 def _list_epoch_ends(run: PrintedRun, pair: tuple[EpochLength, EpochLength], low: Floats, high: Floats) -> Floats:
     """Return the ends of the epochs that can lie within the bounds, and of the next, as ``(candidates, lines + 1)``."""
     shortest, longest = (length.steps for length in pair)
-    epochs = math.ceil((run.start + 1) / shortest - _EPSILON) + np.arange(len(low) + 1)
+    epochs = max(1, math.ceil((run.start + 1) / shortest - _EPSILON)) + np.arange(len(low) + 1)
     first = max(shortest, math.floor((low / epochs[:-1]).max()))
     last = min(longest, math.ceil(np.where(high == run.total, math.inf, (high + 1) / epochs[:-1]).min(initial=longest)))
     # Beyond the end of the run, all lengths give the same steps.
@@ -170,7 +170,7 @@ def _list_epoch_ends(run: PrintedRun, pair: tuple[EpochLength, EpochLength], low
 
 
 def _list_intervals(run: PrintedRun, kind: str, low: Floats, high: Floats, due: float) -> Sequence[int]:
-    """Return the intervals whose consecutive multiples after the run's start can lie within the bounds and reach ``due``."""
+    """Return the intervals whose multiples after the run's start can lie within the bounds and reach ``due``."""
     if kind in run.intervals:
         return [run.intervals[kind]] if run.intervals[kind] else []
     numbers = np.arange(1, len(low) + 1)

@@ -23,7 +23,7 @@ _PROGRESS_BAR = re.compile(r" *\d+%\|[^|]*\| *(\d{1,12})/(\d+) \[")
 #: tqdm clears its bar, prints a row and redraws the bar within this many lines.
 _REDRAW_LINES = 4
 _CHECKPOINT = re.compile(r"Saving model checkpoint to .*checkpoint-(\d{1,12})\s*$")
-_HEADER = re.compile(r"Running training \*")
+_HEADER = re.compile(r"Running training(?! [a-z])")
 #: The prefix of the training arguments for each kind of row, and what separates an argument from its value.
 _SETTINGS = {"train_loss": "logging", "val_loss": "eval"}
 _ASSIGNMENT = r"['\"]?(?: ?[=:] ?| )['\"]?"
@@ -114,7 +114,7 @@ def _read_bars(bars: Mapping[int, int], numbers: Sequence[int], run: PrintedRun)
         periodic = logged[logged > 1]
         is_periodic = len(periodic) > 1 and (np.diff(periodic) == np.gcd.reduce(periodic)).all()
         if is_periodic or (following == previous)[train].all() or (steps is following and is_redrawn):
-            return steps
+            return np.asarray(steps, np.int64)
     return None
 
 

@@ -72,6 +72,7 @@ def test_zero_based_micro_batches_of_litgpt_are_shifted_before_they_are_divided(
     curve = read(f"epoch,iter,loss,step,tokens,total_tokens,val_loss|{rows}{end}", "metrics.csv", **options)
     assert (curve.train, curve.validation) == ({10: 9, 20: 7}, {10: 9.5, 20: 7.5})
     assert "'step' counts from zero, as 'total_tokens' shows" in curve.reading[0]
+    assert any("assumed" in note for note in curve.notes) == (not options)
 
 
 @pytest.mark.parametrize(
