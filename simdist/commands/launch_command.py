@@ -15,7 +15,9 @@ from simdist.runs.launch.caveats import describe_caveats
 from simdist.runs.launch.driver import launch_script
 from simdist.runs.launch.host_limit import describe_host_limit
 from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.retime.run_bottleneck import find_run_bottleneck
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.launch_settings import LaunchSettings
@@ -59,11 +61,14 @@ def run_launch(
     stdout = 2 if as_json else None
     folder = launch_script(settings, out, ray_address=ray_address, stdout=stdout, log=print_notice, measured=measured)
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
-    retimed = retime_run(folder, over).rows if over else []
+    retimed = retime_run(folder, over, finds_bottlenecks=True) if over else None
+    rows = retimed.rows if retimed else [({}, summary)]
+    bottlenecks = retimed.bottlenecks if retimed else [find_run_bottleneck(folder, settings)]
+    results = list(zip(rows, bottlenecks, strict=True))
     if not quiet:
-        for changes, result in retimed or [({}, summary)]:
+        for (changes, result), bottleneck in results:
             title = ", ".join(f"{key}={value}" for key, value in changes.items() if key != "network.bandwidth")
-            print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes)))
+            print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes), bottleneck))
         if measured is None and is_estimated(settings.compute) and settings.launch.compute != "measured":
             low, high = find_compute_range(settings.compute)
             print(
@@ -74,15 +79,18 @@ def run_launch(
         if _count_sites(settings) != 1:  # one site has no link with that rate
             print(f"`{retime}` tries other networks")
     print(f"Run folder: {shown(folder)}")
-    others = {"retimed": [{"changes": changes, **result} for changes, result in retimed]} if retimed else {}
-    return {"folder": shown(folder), **summary, **others}
+    networks = [{"changes": changes, **row, "bottleneck": limit.to_dict()} for (changes, row), limit in results]
+    others = {"retimed": networks} if retimed else {}
+    return {"folder": shown(folder), **summary, "bottleneck": bottlenecks[0].to_dict(), **others}
 
 
-def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings) -> str:
-    """Return the answer of a launch: its time and, with ``--shapes-only``, whether it fits."""
+def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings, bottleneck: Bottleneck | None = None) -> str:
+    """Return the answer of a launch: its time, its bottleneck and, with ``--shapes-only``, whether it fits."""
     where = f"{summary['workers']} workers {_describe_links(settings)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
     lines[1:1] = describe_caveats(summary) + describe_host_limit(summary, settings.compute)
+    if bottleneck is not None:
+        lines.insert(1, bottleneck.describe())
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")
     if memory := summary.get("peak_memory"):
@@ -123,16 +131,13 @@ def _describe_curve(summary: Mapping[str, Any], where: str) -> list[str]:
 
 
 def _describe_steps(summary: Mapping[str, Any], where: str) -> list[str]:
-    """Return the step time, the communication that dominates it, and a table of the rest."""
+    """Return the step time and a table of its communication."""
     seconds, kinds = summary["step_seconds"], summary["communication"]
     steady, has_steps = summary.get("steady_steps", {}), summary.get("has_steps", True)
     subject = "A step" if has_steps else "No update was seen. The whole script"
     period = f", averaged over its period of {steady['period']} steps" if (steady.get("period") or 1) > 1 else ""
     lines = [f"{subject} takes {format_time(seconds)} on {where}{period}."]
     if kinds and seconds:
-        first = kinds[0]
-        share = min(1.0, first["seconds_per_step"] / seconds)
-        lines[0] += f" {first['op']} ({first['purpose']}) is in flight longest, for {share:.0%} of it."
         rows = [("per step" if has_steps else "in all", "calls", "sent per worker", "in flight")]
         rows += [
             (

@@ -32,7 +32,7 @@ from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds
+from simdist.runs.estimate.core import RunEstimate, SimulatorCache
 from simdist.runs.estimate.lazy_fields import replace_lazily
 from simdist.runs.estimate.measured_speed import calibrate_plan
 from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
@@ -166,9 +166,7 @@ def plan_command(
     else:
         measure = "--measured 52000tokens/s (your speed) to narrow the range, " if advice else ""
         print(f"Add {measure}--verbose, --best-layout or --compare.")
-    for line in explain_bandwidth_plateaus(
-        [(estimate.scenario, estimate.step_seconds) for estimate in plans.values()], estimate_step_seconds
-    ):
+    for line in explain_bandwidth_plateaus([(estimate.scenario, estimate.step_seconds) for estimate in plans.values()]):
         print(line)
     if out is not None:
         print(f"Plan folder: {out}")

@@ -12,7 +12,6 @@ from rich.table import Column, Table
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
-    LIMIT_LABELS,
     describe_batch_split,
     describe_bottleneck,
     describe_factor_padding,
@@ -323,7 +322,8 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
     marks = _number_layouts(ranking)
     for method in _list_fitting(ranking):
         mark = f" {marks[format_options(method.layout)]}" if method.layout else ""
-        plan, limit, factor = method.plan, method.bottleneck.limit, method.break_even_token_factor
+        plan = method.plan
+        factor = method.break_even_token_factor
         table.add_row(
             _describe_method(method) + _describe_batch(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
@@ -332,7 +332,7 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
             f"{plan.utilisation:.1%}",
             round_size(plan.bottleneck_bytes_per_step),
             round_size(plan.memory.reserved()),
-            LIMIT_LABELS.get(limit, limit),
+            method.bottleneck.label,
             _describe_target(method),
         )
     return table

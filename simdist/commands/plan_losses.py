@@ -11,6 +11,7 @@ from simdist.errors import format_command
 from simdist.results.imported_losses import describe_ending, describe_estimate
 from simdist.runs.estimate.imported_run import ImportedRun, describe_batch, write_imported_runs
 from simdist.runs.estimate.notes import list_plan_notes
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.scenario import Scenario
 from simdist.units import SECONDS_PER_DAY, format_count, format_days, format_time
 
@@ -30,8 +31,10 @@ def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: flo
     for (name, run), plan_notes in zip(runs.items(), planned, strict=True):
         title, plan = run.scenario.label or name, run.to_dict()
         days = None if tokens is None else tokens / run.recorded.global_batch * plan["step_seconds"] / SECONDS_PER_DAY
-        plans[name] = {**plan, "days": days}
-        print(f"{title}: {_describe_result(run)}")
+        finder = BottleneckFinder(run.recorded._recorded, run.summary, None, run.recorded.largest_parameters)
+        bottleneck = finder.find(run.scenario, run.times.replayed)
+        plans[name] = {**plan, "days": days, "bottleneck": bottleneck.to_dict()}
+        print(f"{title}: {_describe_result(run)}\n  {bottleneck.describe()}")
         if tokens is not None and days is not None:
             print(f"  {format_count(tokens)} {run.recorded.counted[1]} would take {format_days(days)}.")
         for sentence in run.summary["imported_losses"].get("reading", ()):

@@ -7,26 +7,21 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from simdist.network.bottleneck_links import list_main_rates
 from simdist.results.compare.labels import join_words
 from simdist.runs.estimate.batch_split import can_split_batch
-from simdist.runs.estimate.bottleneck import Bottleneck
 from simdist.runs.estimate.core import RunEstimate
 from simdist.runs.estimate.memory import SAFETY_MARGIN
 from simdist.runs.estimate.memory_fit import MemoryFit
 from simdist.runs.estimate.one_site import list_sites
 from simdist.runs.estimate.remedies import Remedy
-from simdist.runs.estimate.retiming import has_link_values
 from simdist.runs.estimate.site_selection import UnhelpfulSites
 from simdist.scenario import Scenario
-from simdist.units import format_count, format_days, format_rate, format_size, format_time
+from simdist.units import format_count, format_days, format_size, format_time
 
 CONVERGENCE_NOTE = "A plan says nothing about convergence: a method that sends less may need more tokens."
 
 #: Less padding than this, relative to the parameters, is not reported.
 _MIN_PADDING = 0.05
-#: What each limit is called in a table.
-LIMIT_LABELS = {"window": "TCP window", "waiting": "idle workers"}
 #: What the transfers of each ledger purpose carry.
 _PAYLOADS = {
     "grad_reduce": "gradients",
@@ -141,52 +136,18 @@ def _round_time(seconds: float) -> str:
 
 
 def describe_bottleneck(plan: RunEstimate) -> list[str]:
-    """Return a sentence on what limits the step, and one on the tensors that load the link concerned."""
-    bottleneck, network = plan.bottleneck, plan.scenario.network
-    link = _describe_link(plan, bottleneck)
-    is_main_link = bottleneck.link in ("bandwidth", *network.bandwidth_overrides)
-    uses_latency = is_main_link and not has_link_values(network, "latencies")
-    cause = {
-        "compute": "compute",
-        "bandwidth": link,
-        "window": "the TCP window, which caps each connection at network.window (3MiB by default) per round trip",
-        "latency": f"latency (network.latency={format_time(network.latency)})" if uses_latency else "latency",
-        "waiting": "workers waiting for each other, in pipeline bubbles or for slower workers",
-    }[bottleneck.limit]
+    """Return a line on what limits the step, and one on the tensors that load the link concerned."""
+    bottleneck = plan.bottleneck
     if not bottleneck.traffic:
-        return [f"Bottleneck: {cause}."]
-    subject = "They carry" if bottleneck.limit == "bandwidth" else f"The slowest links in use, {link}, carry"
+        return [bottleneck.describe()]
+    subject = f"The slowest links in use, {bottleneck.link_text}, carry"
+    if bottleneck.limit == "bandwidth":
+        subject = "These links carry"
     parts = ", ".join(
         f"{part.size / bottleneck.size:.0%} {_PAYLOADS.get(part.purpose, part.purpose)} of {part.tensors}"
         for part in bottleneck.traffic
     )
-    size = round_size(bottleneck.size)
-    return [f"Bottleneck: {'the links of ' * (cause is link)}{cause}.", f"{subject} {size} per step: {parts}."]
-
-
-def _describe_link(plan: RunEstimate, bottleneck: Bottleneck) -> str:
-    network = plan.scenario.network
-    if (rate := bottleneck.rate) is not None and network.trace is None:
-        keys = list_main_rates(network, plan.scenario.workers)[rate]
-        return " and ".join(_describe_rate(key, getattr(network, key), rate) for key in keys)
-    overridden = bottleneck.link == "bandwidth" and [
-        key for key in network.bandwidth_overrides if isinstance(getattr(network, key), tuple)
-    ]
-    if overridden:
-        return f"network.{overridden[0]}"
-    if network.trace is not None:  # it may replace the rate of any link
-        return f"topology {network.topology} with network.trace"
-    if bottleneck.link in (None, "speed") or network.has_own_links:
-        return f"topology {network.topology}"
-    value = getattr(network, str(bottleneck.link))
-    return _describe_rate(str(bottleneck.link), value, min(filter(None, value)) if isinstance(value, tuple) else value)
-
-
-def _describe_rate(key: str, value: object, rate: float) -> str:
-    if not isinstance(value, tuple):
-        return f"network.{key}={format_rate(rate)}"
-    sites = [str(number) for number, entry in enumerate(value, 1) if entry == rate]
-    return f"site{'s' * (len(sites) > 1)} {join_words(sites, limit=6)} ({format_rate(rate)} in network.{key})"
+    return [bottleneck.describe(), f"{subject} {round_size(bottleneck.size)} per step: {parts}."]
 
 
 def format_options(settings: Mapping[str, Any]) -> str:

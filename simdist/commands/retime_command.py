@@ -10,9 +10,11 @@ from rich.console import Console
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
+from simdist.results.compare.labels import join_words
 from simdist.results.config_diff import flatten_config
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.results.summary_tables.sweep import RowTexts, build_sweep_tables
+from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.runner import RetimingResults, find_finished_runs, retime_run
 from simdist.runs.site_options import NO_SITES, SiteOptions
@@ -20,6 +22,9 @@ from simdist.runs.sweep.naming import shorten_keys, value_label
 from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.overrides import parse_over, parse_set
 from simdist.units import format_size, format_time
+
+#: The most networks that a line lists as having the same bottleneck.
+_MAX_NAMED = 4
 
 
 def retime_command(
@@ -61,7 +66,9 @@ def retime_command(
     # Include the fixed keys in the folder names, so that different retimings never share a folder.
     grid = {**{key: [value] for key, value in fixed.items()}, **varied}
     with block_scenario_imports([fixed, varied, trusted]):
-        retimed = [retime_run(run, grid, out, explained=len(runs) == 1, sites=sites) for run in runs]
+        retimed = [
+            retime_run(run, grid, out, explained=len(runs) == 1, sites=sites, finds_bottlenecks=True) for run in runs
+        ]
     if fixed:
         print("With", ", ".join(f"{key}={value_label(value)}" for key, value in flatten_config(fixed).items()))
     console = Console()
@@ -71,6 +78,9 @@ def retime_command(
         steady = retimed[0].rows[0][1].get("steady_steps")
         span = f", for steps {steady['first']} to {steady['last']}" if steady else ""
         print(f"Columns after 'simulated' are per step{span}; bytes are summed over all workers.")
+        print(*_describe_bottlenecks(retimed[0], varied), sep="\n")
+    else:
+        console.print("", *build_sweep_tables(_bottleneck_rows(retimed, varied), console.width))
     for line in dict.fromkeys(line for result in retimed for line in result.notes):
         print(line)
     folder = out or path / "retimed"
@@ -80,10 +90,10 @@ def retime_command(
             {
                 "run": shown(result.run),
                 "networks": [
-                    {"changes": changes, "summary": row, "link_bytes_per_step": sizes}
+                    {"changes": changes, "summary": row, "link_bytes_per_step": sizes, "bottleneck": limit.to_dict()}
                     | ({"steady_means": means} if means else {})
-                    for (changes, row), sizes, means in zip(
-                        result.rows, result.link_bytes, result.steady_means, strict=True
+                    for (changes, row), sizes, means, limit in zip(
+                        result.rows, result.link_bytes, result.steady_means, result.bottlenecks, strict=True
                     )
                 ],
             }
@@ -137,10 +147,37 @@ def _rows_by_run(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) 
     rows = []
     for result in retimed:
         cells = {
-            ", ".join(value_label(changes[key]) for key in varied) or "simulated": format_time(
-                float(f"{summary['simulated_seconds']:.4g}")
-            )
+            _name_network(changes, varied) or "simulated": format_time(float(f"{summary['simulated_seconds']:.4g}"))
             for changes, summary in result.rows
         }
         rows.append(({"run": result.run.name}, cells))
     return rows
+
+
+def _bottleneck_rows(retimed: Sequence[RetimingResults], varied: Mapping[str, Any]) -> list[tuple[RowTexts, RowTexts]]:
+    """Return one table row per run, with its bottleneck under each network."""
+    rows: list[tuple[RowTexts, RowTexts]] = []
+    for result in retimed:
+        names = [_name_network(changes, varied) or "limit" for changes, _ in result.rows]
+        labels = [bottleneck.label for bottleneck in result.bottlenecks]
+        rows.append(({"bottleneck of": result.run.name}, dict(zip(names, labels, strict=True))))
+    return rows
+
+
+def _describe_bottlenecks(retimed: RetimingResults, varied: Mapping[str, Any]) -> list[str]:
+    """Return a line for each distinct bottleneck, with the figures of the first network that has it."""
+    groups: dict[tuple[object, ...], list[tuple[str, Bottleneck]]] = {}
+    for (changes, _), bottleneck in zip(retimed.rows, retimed.bottlenecks, strict=True):
+        link = bottleneck.link if bottleneck.limit == "bandwidth" else None
+        name = _name_network(changes, varied)
+        key = bottleneck.limit, link, bottleneck.latency is None
+        groups.setdefault(key, []).append((f"({name})" if len(varied) > 1 else name, bottleneck))
+    lines = []
+    for (name, bottleneck), *others in groups.values():
+        likewise = f" Likewise at {join_words([other for other, _ in others], limit=_MAX_NAMED)}." if others else ""
+        lines.append(bottleneck.describe(f"at {name}" if len(retimed.rows) > 1 else "") + likewise)
+    return lines
+
+
+def _name_network(changes: Mapping[str, Any], varied: Mapping[str, Any]) -> str:
+    return ", ".join(value_label(changes[key]) for key in varied)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import repeat
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -226,6 +227,11 @@ class Ledger:
             key = entry.routing_key
             groups[key] = entry, rows + (groups[key][1] if key in groups else 0)
         return list(groups.values())
+
+    def iter_rows(self) -> Iterator[tuple[int, LedgerEntry, tuple[float, float]]]:
+        """Yield the step, the entry and the (start, end) time of each row."""
+        for step, entries, times in self._parts:
+            yield from zip(repeat(step), entries, times() if callable(times) else times)
 
     def index_rows(self) -> tuple[list[int], list[LedgerEntry], list[int]]:
         """Return the step of each row, the entries that the rows share, and each row's index into these entries."""

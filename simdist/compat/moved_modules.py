@@ -319,6 +319,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.runs.auto_recovery": "simdist.runs.driver",
     "simdist.runs.carrying_out": "simdist.runs.sweep.launcher",
     "simdist.runs.clocks": "simdist.runs.timing_builders",
+    "simdist.runs.estimate.bottleneck": "simdist.runs.replay.bottleneck",
     "simdist.runs.estimate.memory_fields": "simdist.runs.estimate.memory",
     "simdist.runs.estimate.stage_memory": "simdist.runs.estimate.memory",
     "simdist.runs.event.driver": "simdist.runs.driver",

@@ -1022,7 +1022,6 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "GRID": "BANDWIDTH_GRID",
         "PRECISION": "SEARCH_TOLERANCE",
         "SPEEDS": "SPEED_GRID",
-        "UNLIMITED": "UNLIMITED_SPEED",
         "report_command": "simdist.commands.report_command:report_command",
         "search": "search_bandwidths",
         "utilisations": "tabulate_utilization",
@@ -1072,10 +1071,8 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.scenario.link_rates": {
         "check_delays": "check_latency_used",
         "check_followed": "check_bandwidth_used",
-        "deciding": "find_limiting_settings",
         "followed": "depends_on_bandwidth",
         "other_rates": "get_other_rate_settings",
-        "unmoved": "explain_bandwidth_plateaus",
         "without_unit": "find_missing_units",
     },
     "simdist.scenario.loading": {

@@ -17,7 +17,9 @@ Mask: TypeAlias = "npt.NDArray[np.bool_]"
 _PROBE_FACTOR = 0.9999
 
 
-def find_links(topology: Topology, network: Network, key: str = "bandwidth") -> frozenset[int]:
+def find_links(
+    topology: Topology, network: Network, key: str = "bandwidth", only: float | None = None
+) -> frozenset[int]:
     """Return the indices of the links whose bandwidth is set by the topology setting ``key``.
 
     They are found by rebuilding the network with that setting slightly lowered. This works for any user-defined
@@ -26,8 +28,9 @@ def find_links(topology: Topology, network: Network, key: str = "bandwidth") -> 
     Args:
         topology: the settings that ``network`` was built from.
         key: a field of the topology that holds a rate or a matrix of rates, or ``speed`` for all links.
+        only: selects one of the setting's rates, if they differ by direction or site.
     """
-    lowered = scale_rates(topology, key, _PROBE_FACTOR)
+    lowered = scale_rates(topology, key, _PROBE_FACTOR, only)
     try:
         probe = topology.model_copy(update={**lowered, "trace": None, "jitter": None}).network(network.workers)
     except Exception:  # a user-defined topology may accept only certain rates, which must not fail its run
@@ -55,14 +58,14 @@ def scale_rates(topology: Topology, key: str, factor: float, only: float | None 
     return {name: scale(getattr(topology, name, None)) for name in keys}
 
 
-def list_main_rates(topology: Topology, workers: int) -> dict[float, list[str]]:
-    """Return the rates in use of ``bandwidth`` and its overrides other than matrices, ascending, with their keys."""
+def list_main_rates(topology: Topology, workers: int, setting: str = "bandwidth") -> dict[float, list[str]]:
+    """Return the rates of a setting and of its overrides other than matrices, ascending, with their keys."""
 
     def list_capacities(changes: dict[str, Any]) -> list[Any]:
         return list(topology.model_copy(update=changes).graph(topology.hosts_needed(workers)).edges(data="bandwidth"))
 
     rates: dict[float, list[str]] = {}
-    for key in (*topology.bandwidth_overrides, "bandwidth"):
+    for key in (*topology.bandwidth_overrides, setting) if setting == "bandwidth" else (setting,):
         value = getattr(topology, key, None)
         if key == "bandwidth" and rates and list_capacities({}) == list_capacities({key: 2 * topology.bandwidth}):
             continue

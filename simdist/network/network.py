@@ -104,6 +104,7 @@ class Network:
             half-duplex). See :class:`~simdist.network.network.IntraHostLinks` for intra-host names.
         link_of: maps each directed edge of the graph to its index in ``links``.
         capacities: nominal payload bandwidth of each link in bit/s.
+        variation: the factors by which the capacities change over time, or None.
         sharing: the max-min fair allocator for these capacities.
         hosts: host of each worker.
         islands: island index of each worker; an island is a set of nearby workers.
@@ -147,13 +148,13 @@ class Network:
         assert len(self.islands) == len(self.hosts) == len(self.servers)
         _check_reachable(graph, self.hosts)
         names, bandwidths, link_of = _capacities(graph, settings.duplex)
-        variation = settings.variation(names, bandwidths)
+        self.variation = settings.variation(names, bandwidths)
         self._inside = IntraHostLinks(self.hosts, settings, len(names))
         self.links = (*names, *self._inside.links)
         self.link_of = link_of
         nominal = np.concatenate([bandwidths * settings.efficiency, self._inside.capacities])
         self.capacities = nominal * (settings.speed or 1.0)
-        self.sharing = Sharing(self.capacities, variation, self.links)
+        self.sharing = Sharing(self.capacities, self.variation, self.links)
         self.long_distance_mask = np.zeros(len(self.links), dtype=bool)
         host_nodes = set(self.hosts)
         for one, other, data in graph.edges(data=True):

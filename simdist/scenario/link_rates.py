@@ -8,43 +8,92 @@ effect.
 from __future__ import annotations
 
 import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
-from simdist.errors import InputError
-from simdist.scenario.overrides import S, override
+from simdist.errors import InputError, join_first
+from simdist.scenario.overrides import S
 from simdist.settings import AbsolutePath
-from simdist.units import Rate, format_rate, format_time
+from simdist.units import Rate, Seconds, format_rate, format_time
 
 if TYPE_CHECKING:
     from simdist.network import Topology
 
-#: Annotation metadata that identifies rate and file fields.
-_MARKERS = [typing.get_args(alias)[1] for alias in (Rate, AbsolutePath)]
+#: Annotation metadata that identifies rate and file fields, and times.
+_RATE_MARKERS = tuple(typing.get_args(alias)[1] for alias in (Rate, AbsolutePath))
+_TIME_MARKERS = (typing.get_args(Seconds)[1],)
 #: Relative tolerance below which two times look equal when printed with four digits.
 _TIME_TOLERANCE = 5e-4
 #: A window size in bytes that never limits throughput.
 UNLIMITED_WINDOW = 2**60
-#: A speed multiplier at which a link's transfer time is negligible.
-UNLIMITED_SPEED = 1e6
+_MAX_SITES = 6
 #: Plausibility limits: minimum rate in bit/s and maximum latency in seconds (a geostationary link takes 0.25 s).
 _MIN_RATE, _MAX_LATENCY = 1e3, 1.0
 
 
 def get_other_rate_settings(network: Topology) -> dict[str, Any]:
     """Return the non-null settings other than ``bandwidth`` that set link rates, directly or through a file."""
-    given = {key: getattr(network, key) for key in _list_rate_fields(type(network)) if key != "bandwidth"}
+    given = {key: getattr(network, key) for key in _list_fields(type(network), _RATE_MARKERS) if key != "bandwidth"}
     return {key: value for key, value in given.items() if value is not None}
 
 
 @lru_cache(maxsize=64)
-def _list_rate_fields(topology: type[BaseModel]) -> tuple[str, ...]:
-    fields = topology.model_fields.items()
-    return tuple(key for key, field in fields if _contains_rate(field.annotation) or _has_marker(field.metadata))
+def _list_fields(topology: type[BaseModel], markers: tuple[Any, ...]) -> tuple[str, ...]:
+    return tuple(
+        key
+        for key, field in topology.model_fields.items()
+        if _contains_marker(field.annotation, markers) or any(each in markers for each in field.metadata)
+    )
+
+
+def list_rate_keys(network: Topology) -> list[str]:
+    """Return the settings that hold link rates, the slowest first. ``bandwidth`` stands for its overrides too."""
+    others = {key: _flatten(value) for key, value in get_other_rate_settings(network).items()}
+    rates = {key: min(values) for key, values in others.items() if values and key not in network.bandwidth_overrides}
+    rates = {"bandwidth": network.bandwidth, **rates}
+    return sorted(rates, key=rates.__getitem__)
+
+
+def list_latency_keys(network: Topology) -> list[str]:
+    """Return the settings that hold a latency or overhead above zero, the longest first."""
+    keys = _list_fields(type(network), _TIME_MARKERS)
+    longest = {key: max(_flatten(getattr(network, key)), default=0.0) for key in keys}
+    return sorted(filter(longest.__getitem__, keys), key=longest.__getitem__, reverse=True)
+
+
+def describe_latency(network: Topology, key: str) -> str:
+    """Name a latency setting, with its value unless it has several."""
+    value = getattr(network, key)
+    return f"network.{key}" + (f"={format_time(value)}" if isinstance(value, float) else "")
+
+
+def describe_links(network: Topology, workers: int, keys: Sequence[str], rate: float | None) -> str:
+    """Name links by the settings that give their rate, or by their topology if ``keys`` is ``["speed"]``.
+
+    Args:
+        rate: the rate that is meant, in bit/s, if the settings have one for each direction or site.
+    """
+    if network.trace is not None:  # it may replace the rate of any link
+        return f"topology {network.topology} with network.trace"
+    if keys == ["speed"]:
+        return f"topology {network.topology}"
+    if rate is None:
+        overrides = network.bandwidth_overrides if keys == ["bandwidth"] else ()
+        matrices = [key for key in overrides if isinstance(getattr(network, key, None), tuple)]
+        return _format_settings({key: getattr(network, key) for key in matrices or keys})
+    count = len(network.clusters(network.hosts_needed(workers)))
+    texts = []
+    for key in keys:
+        if not isinstance(value := getattr(network, key), tuple):
+            texts.append(f"network.{key}={format_rate(rate)}")
+        elif sites := [str(number) for number, entry in enumerate(value[:count], 1) if entry == rate]:
+            plural = "s" * (len(sites) > 1)
+            texts.append(f"site{plural} {join_first(sites, _MAX_SITES)} ({format_rate(rate)} in network.{key})")
+    return " and ".join(texts)
 
 
 def find_missing_units(network: Topology) -> list[str]:
@@ -74,15 +123,12 @@ def _flatten(value: Any) -> list[float]:
     return [value] if isinstance(value, float) else []
 
 
-def _has_marker(metadata: Iterable[Any]) -> bool:
-    return any(each in _MARKERS for each in metadata)
-
-
-def _contains_rate(annotation: Any) -> bool:
-    """Return whether a type contains a rate or file field, such as ``Rate | None``, a rate matrix or a trace."""
+def _contains_marker(annotation: Any, markers: tuple[Any, ...]) -> bool:
+    """Return whether a type contains a marked field, as ``Rate | None``, a rate matrix and a trace contain a rate."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return bool(_list_rate_fields(annotation))
-    return _has_marker(getattr(annotation, "__metadata__", ())) or any(map(_contains_rate, typing.get_args(annotation)))
+        return bool(_list_fields(annotation, markers))
+    is_marked = any(each in markers for each in getattr(annotation, "__metadata__", ()))
+    return is_marked or any(_contains_marker(part, markers) for part in typing.get_args(annotation))
 
 
 def depends_on_bandwidth(network: Topology, workers: int, others: Iterable[float]) -> bool:
@@ -140,12 +186,11 @@ def check_latency_used(scenarios: Sequence[S], own: float) -> None:
             )
 
 
-def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]], seconds: Callable[[S], float]) -> list[str]:
-    """Return notes that explain where a higher bandwidth did not reduce the simulated time.
+def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]]) -> list[str]:
+    """Return notes on where a higher bandwidth did not reduce the simulated time.
 
     Args:
         priced: scenarios with their simulated times in seconds.
-        seconds: function that returns the simulated time of a modified scenario, used to find the bottleneck.
     """
     groups: dict[str, dict[float, tuple[S, float]]] = {}
     for scenario, duration in priced:
@@ -159,9 +204,11 @@ def explain_bandwidth_plateaus(priced: Sequence[tuple[S, float]], seconds: Calla
             if not plateaus or abs(duration - by_rate[plateaus[-1][0]][1]) > _TIME_TOLERANCE * duration:
                 plateaus.append([])
             plateaus[-1].append(rate)
-        for first, *more in plateaus:
-            if more:
-                lines.append(_describe_plateau(*by_rate[first], first, more[-1], seconds))
+        lines += [
+            f"Same time from network.bandwidth={format_rate(first)} to {format_rate(more[-1])}"
+            for first, *more in plateaus
+            if more
+        ]
         lines += [
             f"Slower with more bandwidth, from network.bandwidth={format_rate(low)} to {format_rate(high)}: "
             f"{_explain_slowdown(scenario)}"
@@ -178,38 +225,6 @@ def _explain_slowdown(scenario: S) -> str:
             "network.collectives=nccl(algorithm=tree) to fix the choice"
         )
     return "traffic contends on other links, or a different collective algorithm is selected (docs/time_details.md)"
-
-
-def _describe_plateau(scenario: S, duration: float, first: float, last: float, seconds: Callable[[S], float]) -> str:
-    bottleneck = find_limiting_settings(
-        scenario, lambda faster: seconds(faster) < duration * (1 - _TIME_TOLERANCE), 2.0
-    )
-    return (
-        f"Same time from network.bandwidth={format_rate(first)} to {format_rate(last)}: limited by "
-        f"{bottleneck or 'compute or latency'}"
-    )
-
-
-def find_limiting_settings(scenario: S, better: Callable[[S], bool], times: float) -> str | None:
-    """Name the link settings other than ``network.bandwidth`` that are the bottleneck, or return None if none is.
-
-    Each candidate is found by speeding up its links and asking ``better`` whether that helped.
-
-    Args:
-        better: function that returns whether a copy of the scenario with faster links is fast enough.
-        times: the factor by which the link rates of such a copy are multiplied.
-    """
-    speed = (scenario.network.speed or 1.0) * times
-    if not better(override(scenario, {"network.speed": speed})):
-        wider = override(scenario, {"network.window": UNLIMITED_WINDOW})
-        return "network.window (bytes in flight per connection)" if better(wider) else None
-    others = get_other_rate_settings(scenario.network)
-    sufficient = {
-        key: rate
-        for key, rate in others.items()
-        if isinstance(rate, float) and better(override(scenario, {f"network.{key}": rate * times}))
-    }
-    return _format_settings(sufficient or others)
 
 
 def _format_settings(rates: Mapping[str, Any]) -> str:

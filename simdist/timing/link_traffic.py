@@ -25,7 +25,8 @@ class LinkTraffic:
     Args:
         topology: the settings that ``network`` was built from.
         mesh: number of replicas, of shards and optionally of stages.
-        key: name of that setting; the default, ``bandwidth``, selects the links that reports call the slow links.
+        key: name of that setting, or the indices of the links. The default, ``bandwidth``, selects the links that
+            reports call the slow links.
         shared: results from networks that differ from this one only in their link capacities.
     """
 
@@ -34,10 +35,11 @@ class LinkTraffic:
         topology: Topology,
         network: Network,
         mesh: tuple[int, ...],
-        key: str = "bandwidth",
+        key: str | frozenset[int] = "bandwidth",
         shared: SharedResults | None = None,
     ) -> None:
-        self._network, self._links = network, find_links(topology, network, key)
+        self._network = network
+        self._links = find_links(topology, network, key) if isinstance(key, str) else key
         self._groups = MeshGroups(mesh)
         self._senders: dict[bytes, Index] = {}
         # The values keep the entries alive, so that their keys stay valid.

@@ -377,7 +377,8 @@ def _add_retimings(
     trusted = to_plain_data(trained, trained.kinds)
     with open_results(out or result["folder"], print_notice) as place:
         [run] = retime_command(place.local_folder, [], retime, None, place.display, trusted=trusted)["runs"]
-    return {**result, "retimed": [{"changes": one["changes"], **one["summary"]} for one in run["networks"]]}
+    rows = [{"changes": one["changes"], **one["summary"], "bottleneck": one["bottleneck"]} for one in run["networks"]]
+    return {**result, "retimed": rows}
 
 
 def _read_result(folder: Path, shown: str) -> dict[str, Any]:

@@ -34,8 +34,8 @@ class UtilizationCurve:
         curve: bandwidth in bit/s (ascending) -> step time in seconds.
         needed: utilization (0 to 1) -> minimum bandwidth in bit/s that achieves it; None if unreachable.
         within: relative slowdown over ``ideal_seconds`` -> minimum bandwidth that stays within it.
-        limiting_settings: a description of link settings other than bandwidth that make a utilization unreachable;
-            empty if there are none.
+        limiting_settings: the bottleneck at the highest bandwidth, if it is in the network and a utilization is
+            unreachable; otherwise empty.
         samples: training samples per step, in a unit shared by all runs of a table.
         over: whether ``curve``, ``needed`` and ``within`` use bandwidths or speed factors.
         own_network_seconds: step time in seconds on the run's own network, if its rates vary over time.
@@ -177,8 +177,8 @@ class UtilizationTable:
         ]
         missed = [row for row in self.rows if None in row.needed.values()]
         lines = [
-            f"never, {row.label}: at any network.bandwidth, {row.limiting_settings} limits utilization to "
-            f"{row.max_utilization:.1%}"
+            f"never, {row.label}: at any network.bandwidth, utilization is limited to {row.max_utilization:.1%} by "
+            f"{row.limiting_settings}"
             for row in missed
             if row.limiting_settings
         ]

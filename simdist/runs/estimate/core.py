@@ -21,7 +21,6 @@ from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.results.io.operation_log import Op, Recording
 from simdist.results.io.step_columns import STEP_TIME_COLUMNS, TIME_COLUMNS
 from simdist.runs.estimate.batch_split import count_micro_batches
-from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.dry_runs import SimulatorCache as SimulatorCache
 from simdist.runs.estimate.dry_runs import build_meta_task as build_meta_task
 from simdist.runs.estimate.dry_runs import build_planned_job as build_planned_job
@@ -32,12 +31,15 @@ from simdist.runs.estimate.memory import PeakMemory, estimate_job_memory, estima
 from simdist.runs.estimate.step_range import estimate_step_range
 from simdist.runs.estimate.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.runs.estimate.tensor_parallel import list_tensor_parallel_notes
+from simdist.runs.replay.bottleneck import Bottleneck
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import open_recording
 from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.runs.replay.repeated_waves import count_waves, iter_compute_seconds
 from simdist.runs.timing_builders import build_compute, build_link_traffic
 from simdist.scenario import Scenario
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
+from simdist.timing.shared_results import SharedResults
 from simdist.units import SECONDS_PER_DAY, format_size, format_time
 from simdist.workloads.workload import Task, Unit
 
@@ -131,7 +133,11 @@ class RunEstimate:
     @cached_property
     def bottleneck(self) -> Bottleneck:
         """What limits the step time, and the tensors that load the links concerned."""
-        return find_bottleneck(self)
+        return self._find_bottleneck()
+
+    def _find_bottleneck(self, shared: SharedResults | None = None) -> Bottleneck:
+        finder = BottleneckFinder(self._recorded, largest_parameters=self.largest_parameters)
+        return finder.find(self.scenario, vars(self).get("_replayed"), shared)
 
     @cached_property
     def split(self) -> dict[str, float]:
@@ -293,7 +299,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         held=held,
         unfused_loss_bytes=unfused,
     )
-    return replace_lazily(estimate, _columns=replayed.columns, _recorded=recorded)
+    return replace_lazily(estimate, _columns=replayed.columns, _recorded=recorded, _replayed=replayed)
 
 
 def _count_slow_link_bytes(scenario: Scenario, replayed: Replay) -> float | None:

@@ -16,7 +16,6 @@ from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.flow_solver import load_kernel_ahead
-from simdist.runs.estimate.bottleneck import Bottleneck, find_bottleneck
 from simdist.runs.estimate.candidates import (
     BASELINE,
     BF16_LABEL,
@@ -35,6 +34,7 @@ from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_sl
 from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.runs.estimate.step_range import could_tie
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.timing.shared_results import SharedResults
@@ -303,7 +303,7 @@ def _analyze(
         target = None
     shared = simulators.get_shared(estimate.scenario)
     curve = _trace_utilization(estimate, shared) if traces_curve else None
-    return target, curve, find_bottleneck(estimate, shared)
+    return target, curve, estimate._find_bottleneck(shared)
 
 
 def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:

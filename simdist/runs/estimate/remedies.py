@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import scale_rates
-from simdist.runs.estimate.bottleneck import Bottleneck
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache
 from simdist.runs.estimate.core import plan as estimate_run
 from simdist.runs.estimate.memory_fit import change_plan
+from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
 from simdist.units import format_rate
 
@@ -64,7 +64,7 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
         largest = bottleneck.traffic[0]
         if largest.axis in ("shards", "expert_shards", "experts"):
             yield from _list_smaller_shard_groups(scenario)
-        if bottleneck.limit != "latency":
+        if bottleneck.limit != "latency" or (bottleneck.latency and bottleneck.latency.has_buffers):
             yield from _list_smaller_messages(scenario, largest.purpose, largest.axis)
         if isinstance(every := getattr(scenario.schedule, "every", None), int) and scenario.lockstep:
             yield {"schedule.every": _FACTOR * every}
@@ -115,7 +115,7 @@ def _list_lower_ranks(section: str, method: object) -> Iterator[dict[str, Any]]:
 
 def _list_faster_links(scenario: Scenario, bottleneck: Bottleneck) -> Iterator[dict[str, Any]]:
     if bottleneck.link is not None and bottleneck.link != "speed":
-        link = "bandwidth" if bottleneck.rate else bottleneck.link
+        link = "bandwidth" if bottleneck.link in scenario.network.bandwidth_overrides else bottleneck.link
         rates = scale_rates(scenario.network, link, _FACTOR, bottleneck.rate)
         changed = {key: rate for key, rate in rates.items() if rate != getattr(scenario.network, key, None)}
         if all(isinstance(rate, float) for rate in changed.values()):

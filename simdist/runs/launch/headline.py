@@ -1,4 +1,4 @@
-"""The answer that ``simdist launch`` leads with: the time of a step, and the communication that dominates it."""
+"""The answer that ``simdist launch`` leads with: the time of a step, and the communication in it."""
 
 from __future__ import annotations
 

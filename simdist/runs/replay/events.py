@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, zip_longest
@@ -14,7 +14,7 @@ import numpy as np
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, split_wave_stages
 from simdist.communication.event_log import EventLog
-from simdist.communication.ledger import Ledger
+from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.engines.event.periodic_replay import PeriodicReplay, Skip, restore_skipped, split_at_receives
 from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
 from simdist.errors import DeadlockError
@@ -224,6 +224,18 @@ class EventReplay(Replay):
                 latest[event.step - 1] = max(latest[event.step - 1], event.end)
         ends[:, -1] = latest
         return ends
+
+    def count_sequential_transfers(self, entries: Collection[LedgerEntry]) -> list[int]:
+        groups = {entry.workers for entry in entries}
+        transfers = {
+            (step, entry.op, entry.workers, span)
+            for step, entry, span in self.ledger.iter_rows()
+            if entry.workers in groups
+        }
+        counts = np.zeros((len(self._rows), self._mesh.workers), dtype=np.int64)
+        for (step, op, workers), count in Counter(transfer[:3] for transfer in transfers).items():
+            counts[step - 1, workers[:1] if op == "send" else workers] += count
+        return [int(count) for count in counts.max(axis=1)]
 
     @cached_property
     def timelines(self) -> list[StepTimeline]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from simdist.communication.descriptors import StepOps
-from simdist.communication.ledger import Ledger
+from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
 from simdist.results.io.operation_log import Recording
@@ -106,6 +106,13 @@ class Replay(ABC):
     @abstractmethod
     def timelines(self) -> list[StepTimeline]:
         """The operations of the busiest worker in each step, with their times."""
+
+    @abstractmethod
+    def count_sequential_transfers(self, entries: Collection[LedgerEntry]) -> list[int]:
+        """Return for each step the most transfers that a worker has in the process groups of some ledger entries.
+
+        Fused collectives count once, and each bucket of a split one counts. A message counts for its sender.
+        """
 
     def list_sent(self) -> list[int]:
         """Return the bytes that all workers send in each step."""

@@ -44,11 +44,12 @@ class EventStepTimes:
         launched: whether the run is a launched script's, whose first and last steps include its setup and teardown.
 
     Attributes:
+        recording: the run's steps.
         simulated_steps: the number of steps, from the first, that are simulated.
     """
 
     def __init__(self, log: EventLog, steps: int, exact: bool = False, stages: int = 1, launched: bool = False) -> None:
-        self._recording = EventSteps(log)
+        self.recording = EventSteps(log)
         self._cache = RoutingCache()
         self._is_cut_off = len(log.ended) < len(log.wave_indices)
         self._steps = steps
@@ -103,7 +104,7 @@ class EventStepTimes:
         if total <= search:
             return total
         options = ReplayOptions(shared=self._cache.get(conditions), last_step=self.simulated_steps)
-        simulated = self._recording.build_reduced_clock(conditions, options).members
+        simulated = self.recording.build_reduced_clock(conditions, options).members
         return min(total, search + sum(len(step[worker]) for step in steps for worker in simulated))
 
     def _mean(self, warm_up: float, total: float) -> float:
@@ -148,7 +149,7 @@ class EventStepTimes:
     def _simulate_window(self, conditions: HasTimingConfig) -> list[float]:
         """Return zero and the time at which each simulated step ends."""
         replayed = replay(
-            self._recording,
+            self.recording,
             conditions,
             shortcuts=True,
             shared=self._cache.get(conditions),

@@ -26,7 +26,7 @@ from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.dotted_keys import SECTION_SELECTORS
 from simdist.scenario.overrides import override
-from simdist.scenario.timing_config import Conditions
+from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.scenario.validation_errors import validate_settings
 
 
@@ -104,7 +104,7 @@ def reject_time_overflow(run: Path) -> Iterator[None]:
         ) from error
 
 
-def read_recording(run: Path, conditions: Conditions) -> tuple[StepOps, ...] | EventLog:
+def read_recording(run: Path, conditions: HasTimingConfig) -> tuple[StepOps, ...] | EventLog:
     """Return the operations of each step on the run's last mesh, or the workers' log if they issued different ones.
 
     Raises:
@@ -148,7 +148,7 @@ def read_recorded_steps(run: Path, conditions: Conditions) -> list[StepOps]:
     return list(recording)
 
 
-def check_workers(run: Path, log: EventLog, conditions: Conditions) -> None:
+def check_workers(run: Path, log: EventLog, conditions: HasTimingConfig) -> None:
     """Raise InputError unless ``log`` has as many workers as the mesh of ``conditions``."""
     if len(log.wave_indices) != conditions.workers:
         raise InputError(
@@ -157,7 +157,7 @@ def check_workers(run: Path, log: EventLog, conditions: Conditions) -> None:
         )
 
 
-def check_roots(run: Path, program: list[StepOps], conditions: Conditions) -> None:
+def check_roots(run: Path, program: list[StepOps], conditions: HasTimingConfig) -> None:
     """Raise InputError if a recorded collective has a root outside the mesh of ``conditions``."""
     file, mesh = run / "program.json", conditions.mesh.shape
     for op in {op for ops in set(program) for wave in ops for op in wave if isinstance(op, CollectiveOp)}:

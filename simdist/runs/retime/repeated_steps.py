@@ -92,6 +92,7 @@ class RepeatedSteps:
             conditions,
             [traffic],
             {"sent_bytes_total": total, "estimated_from_steps": sample},
+            replayed=recorded,
         )
 
     def _build_simulator(self, conditions: HasTimingConfig) -> StepSimulator:

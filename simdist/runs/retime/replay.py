@@ -33,7 +33,7 @@ from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepReplay, LockstepSteps
-from simdist.runs.replay.recording import Replay
+from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
@@ -48,8 +48,11 @@ class RecordedRun(ABC):
     Attributes:
         steps: the run's ``steps.parquet``.
         summary: the run's ``summary.json``.
+        recording: the steps on the run's last mesh.
         missing_costs: whether the recording lacks compute costs; see :func:`lacks_costs`.
     """
+
+    recording: RecordedSteps
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -77,10 +80,6 @@ class RecordedRun(ABC):
     def original_seconds(self) -> float:
         """The simulated duration of the original run, in seconds."""
         return float(self.summary["simulated_seconds"])
-
-    @abstractmethod
-    def simulate_seconds(self, conditions: Conditions) -> float:
-        """Return the run's simulated duration under ``conditions``, in seconds."""
 
     def summarize(self, priced: ReplayResult) -> dict[str, Any]:
         """Return the contents of ``summary.json`` for a replay of the run under other timing settings."""
@@ -140,6 +139,7 @@ class RecordedLockstepRun(RecordedRun):
     ) -> None:
         super().__init__(folder)
         self._program, self._parts = recording.ops(), recording.split_by_mesh()
+        self.recording = LockstepSteps(self._parts[-1])
         self._structures = [list({id(ops): ops for ops in part}.values()) for part in self._parts]
         self._changes, self._overridden = recording.mesh_changes, overridden
         for structures, one in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
@@ -160,11 +160,9 @@ class RecordedLockstepRun(RecordedRun):
             MeshTraffic(phase.conditions, phase.replayed.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
         ]
-        return ReplayResult(columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic)
-
-    def simulate_seconds(self, conditions: Conditions) -> float:
-        phases, _ = self._replay_phases(conditions, traced=False)
-        return max(phase.replayed.seconds for phase in phases)
+        replayed = phases[0].replayed if len(phases) == 1 else None
+        spans = self._ledger_times(times)
+        return ReplayResult(columns, cached.table, spans, cached.sha256, trace, conditions, traffic, replayed=replayed)
 
     def _list_conditions(self, latest: Conditions, overridden: Collection[str]) -> list[Conditions]:
         former = list_former_conditions(self._changes, latest.to_dict(), overridden) if self._changes else []
@@ -228,7 +226,7 @@ class RecordedEventRun(RecordedRun):
 
     def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)
-        self._recording = EventSteps(transcript)
+        self.recording = EventSteps(transcript)
         self._launched = was_launched(folder)
         self._warmup = _read_warmup(folder / "steps.parquet") if self._launched else []
         self._cache = RoutingCache()
@@ -252,6 +250,7 @@ class RecordedEventRun(RecordedRun):
             trace,
             conditions,
             [MeshTraffic(conditions, replayed.network, ledger.count_transfers())],
+            replayed=replayed,
         )
         if not self._launched:
             return result
@@ -262,15 +261,12 @@ class RecordedEventRun(RecordedRun):
         traffic = MeshTraffic(conditions, replayed.network, ledger.count_transfers(steady.weigh))
         return replace(result, headline=headline, steady=(steady, traffic))
 
-    def simulate_seconds(self, conditions: Conditions) -> float:
-        return self._replay(conditions, None).seconds
-
     def _replay(self, conditions: Conditions, trace: PerfettoTrace | None) -> Replay:
         is_cut_off = self.summary.get("status") in ("stopped", "interrupted", "failed")
         last_step = len(self.steps.step_numbers) if is_cut_off else None
         shared = self._cache.get(conditions)
         replayed = replay(
-            self._recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
+            self.recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
         )
         self.check_step_count(len(replayed.columns["simulated_seconds"]))
         return replayed
@@ -290,10 +286,8 @@ class RecordedImportedRun(RecordedRun):
     def __init__(self, folder: Path, conditions: Conditions) -> None:
         super().__init__(folder)
         self._repeated = read_repeated_steps(folder, conditions, self.summary)
+        self.recording = self._repeated.recording
         self.check_step_count(self.summary["steps"])
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:
         return self._repeated.replay(conditions, traced)
-
-    def simulate_seconds(self, conditions: Conditions) -> float:
-        return float(self._repeated.simulate_times(conditions)[0]["simulated_seconds"][-1])

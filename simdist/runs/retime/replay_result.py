@@ -14,6 +14,7 @@ from simdist.results.io.recorder import mean_times
 from simdist.results.io.retimed_tables import LedgerTable
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.mesh_history import MeshTraffic, count_link_bytes
+from simdist.runs.replay.recording import Replay
 from simdist.scenario.timing_config import HasTimingConfig
 
 
@@ -30,6 +31,7 @@ class ReplayResult:
         traffic: the network and the transfers of each mesh that the run used.
         headline: the entries of ``summary.json`` that only a launched script or an imported run has.
         steady: for a launched script, the steps that give its step time, and their transfers.
+        replayed: the replay of the recorded steps, unless the run changed its mesh.
     """
 
     columns: dict[str, Any]
@@ -41,6 +43,7 @@ class ReplayResult:
     traffic: Sequence[MeshTraffic]
     headline: dict[str, Any] = field(default_factory=dict)
     steady: tuple[SteadySteps, MeshTraffic] | None = None
+    replayed: Replay | None = None
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""

@@ -28,13 +28,14 @@ from simdist.results.summary_tables.utilization import (
     UtilizationTable,
 )
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import RoutingCache, open_recording, replay
 from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_recording, read_repeated_steps, read_shown_config, reject_time_overflow
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.timing_builders import build_compute, build_step_simulator
-from simdist.scenario.link_rates import UNLIMITED_SPEED, depends_on_bandwidth, find_limiting_settings
+from simdist.scenario.link_rates import depends_on_bandwidth
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions, check_overlap_source
 from simdist.timing.compute.useful_work import useful_seconds
@@ -45,7 +46,7 @@ BANDWIDTH_GRID = tuple(10.0 ** (half / 2) for half in range(6, 31))
 SPEED_GRID = tuple(10.0 ** (half / 2) for half in range(-8, 11))
 #: A network on which all communication is instantaneous.
 INSTANT_NETWORK = {"topology": "star", "bandwidth": 1e24, "latency": 0.0}
-#: Other links are reported as a bottleneck if removing their limit would raise utilization by this factor.
+#: A step that is less than this factor longer than on an instantaneous network is not limited by the network.
 BOTTLENECK_FACTOR = 1.05
 #: The bisection finds bandwidths to within 1%.
 SEARCH_TOLERANCE = 1.01
@@ -138,7 +139,7 @@ def _analyze_lockstep_run(scenario: Conditions, program: Sequence[StepOps], chec
         return replay(recording, under, shortcuts=True, shared=cache.get(under)).step_seconds
 
     useful = useful_seconds(program, build_compute(scenario), checkpointed=checkpointed) / max(1, len(program))
-    return _analyze_run(scenario, useful, seconds)
+    return _analyze_run(scenario, useful, seconds, BottleneckFinder(recording))
 
 
 def _check_launch_size(run: Run, times: EventStepTimes, scenario: Conditions) -> None:
@@ -164,7 +165,8 @@ def _analyze_event_run(scenario: Conditions, log: EventLog, run: Run, checkpoint
     useful = times.useful_seconds(build_compute(scenario), checkpointed)
     if run.launched and not useful:
         raise InputError("no forward or backward pass of the script took any time, so its utilization is undefined")
-    curve = _analyze_run(scenario, useful, times.step_seconds)
+    finder = BottleneckFinder(times.recording, run.summary, times.simulated_steps)
+    curve = _analyze_run(scenario, useful, times.step_seconds, finder)
     return replace(curve, extrapolated_from=times.simulated_steps if times.simulated_steps < steps else None)
 
 
@@ -181,10 +183,13 @@ def _analyze_repeated_run(scenario: Conditions, run: Run) -> UtilizationCurve:
         useful = times.useful_seconds(compute, checkpointed=False)
     else:
         useful = steps.recording.sum_useful_seconds(compute, scenario.mesh.shape) / recorded
-    return replace(_analyze_run(scenario, useful, steps.estimate_step_seconds), extrapolated_from=recorded)
+    curve = _analyze_run(scenario, useful, steps.estimate_step_seconds, BottleneckFinder(steps.recording, run.summary))
+    return replace(curve, extrapolated_from=recorded)
 
 
-def _analyze_run(scenario: Conditions, useful: float, seconds: Callable[[Conditions], float]) -> UtilizationCurve:
+def _analyze_run(
+    scenario: Conditions, useful: float, seconds: Callable[[Conditions], float], finder: BottleneckFinder
+) -> UtilizationCurve:
     """Return a run's mean step time by bandwidth, and any other link setting that caps its compute utilization.
 
     Args:
@@ -224,13 +229,10 @@ def _analyze_run(scenario: Conditions, useful: float, seconds: Callable[[Conditi
         return seconds(at(bandwidth))
 
     result = search_bandwidths(skip_linear_ranges(simulate), useful, free)
-    if None not in result.needed.values():
+    if None not in result.needed.values() or result.curve[BANDWIDTH_GRID[-1]] < BOTTLENECK_FACTOR * free:
         return result
-    fastest = result.curve[BANDWIDTH_GRID[-1]]
-    bottleneck = find_limiting_settings(
-        at(BANDWIDTH_GRID[-1]), lambda faster: seconds(faster) * BOTTLENECK_FACTOR < fastest, UNLIMITED_SPEED
-    )
-    return replace(result, limiting_settings=bottleneck or "")
+    bottleneck = finder.find(at(BANDWIDTH_GRID[-1]))
+    return result if bottleneck.limit in ("compute", "waiting") else replace(result, limiting_settings=bottleneck.cause)
 
 
 def skip_linear_ranges(seconds: Callable[[float], float], grid: Sequence[float] | None = None) -> BandwidthCurve:

@@ -18,6 +18,8 @@ from simdist.results.io.recorder import write_json
 from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.results.launched_scripts import describe_memory_shortage
+from simdist.runs.replay.bottleneck import Bottleneck
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
@@ -107,6 +109,7 @@ class RetimingResults:
         link_bytes: for each network, and each overridden link rate other than ``network.bandwidth``, the bytes per step
             on the links that have that rate.
         steady_means: for each network, a launched script's means over its steady steps, by the keys of the summary.
+        bottlenecks: for each network, what limits the step time, if that was requested.
     """
 
     run: Path
@@ -115,6 +118,7 @@ class RetimingResults:
     notes: Sequence[str] = ()
     link_bytes: Sequence[Mapping[str, float | None]] = ()
     steady_means: Sequence[Mapping[str, float | None]] = ()
+    bottlenecks: Sequence[Bottleneck] = ()
 
 
 def retime_run(
@@ -124,6 +128,7 @@ def retime_run(
     *,
     explained: bool = False,
     sites: SiteOptions = NO_SITES,
+    finds_bottlenecks: bool = False,
 ) -> RetimingResults:
     """Re-simulate a finished run's times, without training, for every combination of values in ``over``.
 
@@ -132,8 +137,9 @@ def retime_run(
     Args:
         over: lists of values by dotted key under ``network``, ``compute`` or ``overlap``.
         target: the parent of the output folders. Defaults to ``RUN/retimed``.
-        explained: whether to add notes on why more bandwidth does not help. This costs a few extra simulations.
+        explained: whether to add notes on where more bandwidth does not help, and on pipeline bubbles.
         sites: the sites on which to place the workers. Keys with several values in ``over`` take precedence.
+        finds_bottlenecks: whether to find each network's bottleneck, which costs a few replays of the first steps.
 
     Raises:
         InputError: if an override affects more than time or has no effect, or if ``run`` is not a finished run.
@@ -158,6 +164,8 @@ def retime_run(
             check_latency_used([point.scenario for point in points], saved.network.latency)
         traced = len(points) <= MAX_TRACED_NETWORKS
         steady_means = []
+        bottlenecks = []
+        finder = BottleneckFinder(recorded.recording, recorded.summary)
         rows, link_bytes, formatter = [], [], _SettingsFormatter()
         for point in points:
             priced = recorded.replay(point.scenario, traced)
@@ -168,14 +176,14 @@ def retime_run(
             changed = [key for key, rate in rates.items() if isinstance(rate, float) and f"network.{key}" in over]
             link_bytes.append({f"network.{key}": priced.count_steady_link_bytes(key) for key in changed})
             steady_means.append(priced.summarize_steady_steps())
+            if finds_bottlenecks:
+                bottlenecks.append(finder.find(point.scenario, priced.replayed, priced.traffic[-1].shared))
         notes = [describe_sites(points[0].scenario)] if sites else []
         if varies_bandwidth and explained:
             durations = [
                 (point.scenario, row["simulated_seconds"]) for point, (_, row) in zip(points, rows, strict=True)
             ]
-            notes += explain_bandwidth_plateaus(
-                [(saved, recorded.original_seconds), *durations], recorded.simulate_seconds
-            )
+            notes += explain_bandwidth_plateaus([(saved, recorded.original_seconds), *durations])
     notes += [line for point in points for line in find_missing_units(point.scenario.network)]
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
@@ -192,9 +200,8 @@ def retime_run(
             f"No trace.json was written: got {len(points)} networks; traces are written for at most "
             f"{MAX_TRACED_NETWORKS}"
         )
-    return RetimingResults(
-        run, rows, [target / point.name for point in points], tuple(dict.fromkeys(notes)), link_bytes, steady_means
-    )
+    folders = [target / point.name for point in points]
+    return RetimingResults(run, rows, folders, tuple(dict.fromkeys(notes)), link_bytes, steady_means, bottlenecks)
 
 
 def find_finished_runs(path: Path) -> list[Path]:

@@ -1,0 +1,166 @@
+"""What limits a step's time, and the words in which every command states it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
+
+Limit = Literal["compute", "bandwidth", "window", "latency", "waiting"]
+
+#: Tensors with less than this fraction of a link's bytes are not listed.
+MIN_TRAFFIC_FRACTION = 0.05
+#: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
+_NAME_TAIL = re.compile(r"(?<=\.)\d+([.:].*)?$|:.*$")
+_LABELS = {"window": "TCP window", "waiting": "idle workers"}
+
+
+class Traffic(NamedTuple):
+    """The transfers of one group of tensors for one purpose.
+
+    Attributes:
+        tensors: a parameter name, or a pattern such as ``blocks.*``.
+        axis: the mesh axis of the collectives; empty for point-to-point messages.
+        size: bytes per step, summed over workers.
+    """
+
+    tensors: str
+    purpose: str
+    axis: str
+    size: float
+
+
+class Latency(NamedTuple):
+    """A latency that takes a large share of the step, and the transfers that wait for it.
+
+    Attributes:
+        setting: the network setting that causes at least half of it, and ``text`` the same with its value. None if no
+            setting does, as with the links of a file or NCCL's fixed cost per collective.
+        transfers, peak: the mean number per step and the largest in one step, for the worker that has the most.
+        noun: whether these are collectives, messages or both.
+        has_buffers: whether it includes the round trips for which a library's full buffers stall large messages.
+    """
+
+    setting: str | None
+    text: str | None
+    transfers: float
+    peak: int
+    noun: str
+    has_buffers: bool
+
+
+@dataclass(frozen=True)
+class Bottleneck:
+    """What limits the step time.
+
+    Attributes:
+        limit: ``compute``; the ``bandwidth`` of a link; the TCP ``window``; ``latency``; or ``waiting`` for other
+            workers, as in pipeline bubbles.
+        link: the network setting that gives the rate of the limiting links, or else of the slowest links in use. None
+            if no such link carries traffic.
+        size: bytes per step on these links, summed over workers.
+        traffic: the largest parts of ``size``, in descending order.
+        rate: the rate of ``link`` that is meant, in bit/s, if the slow links differ by direction or site.
+        link_text: these links' setting with its value.
+        shares: by limit, the fraction of the step that it takes. A limit that had no need to be measured is absent.
+            With overlap, the shares may sum to more than 1.
+        latency: set if latency is the limit or takes a large share besides.
+    """
+
+    limit: Limit
+    link: str | None
+    size: float
+    traffic: tuple[Traffic, ...]
+    rate: float | None = None
+    link_text: str = ""
+    shares: Mapping[Limit, float] = field(default_factory=dict)
+    latency: Latency | None = None
+
+    @property
+    def label(self) -> str:
+        """A few words for a table cell, such as ``bandwidth + latency``."""
+        has_both = self.latency is not None and self.limit not in ("compute", "latency")
+        return _LABELS.get(self.limit, self.limit) + " + latency" * has_both
+
+    @property
+    def cause(self) -> str:
+        """The limit with its setting, as a noun phrase, such as ``the links of network.upload=20Mbit/s``."""
+        return self._name(self.limit)
+
+    def describe(self, where: str = "") -> str:
+        """Return one or two sentences on the limit and on a large latency, with their shares of the step.
+
+        Args:
+            where: words that follow "Bottleneck", such as ``at 1Gbit/s``.
+        """
+        text = f"{' '.join(['Bottleneck', *where.split()])}: {self.cause}, {self.shares[self.limit]:.0%} of the step."
+        if (latency := self.latency) is None:
+            return text
+        mean = f"{latency.transfers:,.0f}" if latency.transfers >= 100 else f"{latency.transfers:.3g}"
+        waits = f"{mean} {latency.noun} per step wait for it"
+        if mean == "1":
+            waits = f"1 {latency.noun.replace('s and', ' or').removesuffix('s')} per step waits for it"
+        if latency.peak > 1.5 * latency.transfers:
+            waits += f", up to {latency.peak:,} in one step"
+        if latency.has_buffers:
+            waits += ", and the buffers of network.collectives cap each connection per round trip"
+        if self.limit == "latency":
+            return f"{text} {waits}."
+        name = self._name("latency")
+        return f"{text} L{name[1:]} takes {self.shares['latency']:.0%}: {waits}."
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as plain data."""
+        tensors = [
+            {"tensors": part.tensors, "purpose": part.purpose, "axis": part.axis, "bytes_per_step": part.size}
+            for part in self.traffic
+        ]
+        latency = self.latency and {
+            "setting": self.latency.setting and f"network.{self.latency.setting}",
+            "transfers_per_step": self.latency.transfers,
+            "max_transfers_per_step": self.latency.peak,
+        }
+        return {
+            "limit": self.limit,
+            "link": self.link and f"network.{self.link}",
+            "bytes_per_step": self.size,
+            "traffic": tensors,
+            "shares": dict(self.shares),
+            "latency": latency,
+            "text": self.describe(),
+        }
+
+    def _name(self, limit: Limit) -> str:
+        return {
+            "compute": "compute",
+            "bandwidth": f"the links of {self.link_text}",
+            "window": "the TCP window (network.window, the bytes in flight per connection)",
+            "latency": f"latency ({self.latency.text})" if self.latency and self.latency.text else "latency",
+            "waiting": "workers waiting for each other, in pipeline bubbles or for slower workers",
+        }[limit]
+
+
+def list_largest_traffic(
+    sizes: Mapping[tuple[str, str, str], int], steps: int, largest_parameters: Mapping[str, tuple[str, ...]]
+) -> tuple[Traffic, ...]:
+    """Return the largest groups of tensors, given the bytes of ``steps`` steps by (tensor, purpose, axis)."""
+    groups = Counter[tuple[str, str, str]]()
+    for (tensor, purpose, axis), size in sizes.items():
+        groups[_group_tensors(tensor, largest_parameters), purpose, axis] += size
+    parts = [(group, size) for group, size in groups.most_common(3) if size >= MIN_TRAFFIC_FRACTION * groups.total()]
+    return tuple(Traffic(*group, size / steps) for group, size in parts or groups.most_common(1))
+
+
+def _group_tensors(tensor: str, largest_parameters: Mapping[str, tuple[str, ...]]) -> str:
+    """Return a short name for a ledger row's tensors, which the corresponding rows of other layers share.
+
+    >>> _group_tensors("blocks.0.up.weight+blocks.1.up.weight:P", {}), _group_tensors("root", {"root": ("head.w",)})
+    ('blocks.*', 'head.w')
+    >>> _group_tensors("blocks.7:dispatch", {})
+    'blocks.*'
+    """
+    names = (name for part in tensor.split("+") for name in largest_parameters.get(part, (part,)))
+    groups = dict.fromkeys(_NAME_TAIL.sub(lambda tail: "" if tail[0][0] == ":" else "*", name) for name in names)
+    return ", ".join([*list(groups)[:3], *["..."] * (len(groups) > 3)])

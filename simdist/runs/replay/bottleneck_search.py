@@ -1,0 +1,333 @@
+"""The search for a recording's bottleneck, by replaying it with one constraint lifted at a time.
+
+A constraint's share of the step is the time that lifting it saves. Comparing link loads would be cheaper, but a busy
+link does not delay the step if its transfers overlap with compute. Only links that carry bytes are tried, the slowest
+first, and the search ends once the exposed communication is accounted for.
+
+Link rates and the TCP window hide each other if they are close, so the tighter of two gets their joint saving.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import cached_property
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from simdist.communication.ledger import LedgerEntry
+from simdist.network.bottleneck_links import find_links, list_main_rates, scale_rates
+from simdist.network.builtin_topologies.star import Star
+from simdist.network.flow_simulator import Route
+from simdist.network.network import Network
+from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
+from simdist.network.topology import Topology
+from simdist.results.io.repetition import get_repetition
+from simdist.results.steady_steps import SteadySteps
+from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
+from simdist.runs.replay.core import RoutingCache, replay
+from simdist.runs.replay.recording import RecordedSteps, Replay
+from simdist.scenario.link_rates import describe_latency, describe_links, list_latency_keys, list_rate_keys
+from simdist.scenario.timing_config import Conditions, HasTimingConfig
+from simdist.timing.event.types import MeshGroups
+from simdist.timing.link_traffic import LinkTraffic
+from simdist.timing.shared_results import SharedResults
+
+#: A step is compute-bound if less than this fraction of it is exposed communication.
+MIN_EXPOSED_FRACTION = 0.1
+#: Latency is named besides another limit if it takes these fractions of the exposed communication and of the step.
+MIN_LATENCY_OF_EXPOSED = 0.2
+MIN_LATENCY_OF_STEP = 0.01
+#: The fraction of the exposed communication that may remain unexplained.
+_MAX_UNEXPLAINED = 0.1
+#: The first steps stand for all if their mean compute time, exposed time and bytes differ by at most this fraction.
+_SAMPLE_TOLERANCE = 0.02
+#: The fraction of a step below which a saving counts as none.
+_MIN_SAVING = 1e-3
+#: How many of the lowest rates of directions and sites are lifted in turn.
+_MAX_RATES = 4
+#: Stands for the limits on bytes in flight, among the keys of link rates.
+_WINDOW = "window"
+_NO_DELAY = Route((), 0.0)
+
+
+class BottleneckFinder:
+    """Finds the bottleneck of one recording under many timing settings, and reuses the replays that they share.
+
+    Args:
+        summary: the run's ``summary.json``, if it has one. It selects the steps of a launch that give its step time,
+            and says how often the steps of a run with imported losses repeat.
+        last_step: the last step to consider, if that is not the recording's.
+        largest_parameters: by FSDP unit, the names of the parameters that stand for it in :attr:`Bottleneck.traffic`.
+    """
+
+    def __init__(
+        self,
+        recording: RecordedSteps,
+        summary: Mapping[str, Any] | None = None,
+        last_step: int | None = None,
+        largest_parameters: Mapping[str, tuple[str, ...]] | None = None,
+    ) -> None:
+        summary = summary or {}
+        steady = summary.get("steady_steps")
+        self.weigh = SteadySteps(**steady).weigh if steady else get_repetition(summary).count_occurrences
+        self.largest_parameters = largest_parameters or {}
+        self._recording = recording
+        self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed")
+        self._last_step = last_step or (summary["steps"] if self._is_cut_off else None)
+        self._routing = RoutingCache()
+        self._shared: dict[Hashable, SharedResults] = {}
+        self._ends: dict[Hashable, list[float]] = {}
+
+    def find(
+        self, conditions: HasTimingConfig, replayed: Replay | None = None, shared: SharedResults | None = None
+    ) -> Bottleneck:
+        """Return what limits the mean step time under the given network, compute and overlap settings.
+
+        Args:
+            replayed: the recording's replay under these settings, if the caller has one.
+            shared: results from networks that differ from this one only in their link rates.
+
+        Raises:
+            InputError: if the settings do not suit the recording.
+        """
+        shared = shared or self._routing.get(conditions)
+        if self._shared.get(None) is not shared:
+            self._shared = {None: shared}
+            self._ends = {}
+        replayed = replayed or self._replay(conditions, shared, self._last_step)
+        return _Search(self, conditions, replayed, shared).run()
+
+    def list_step_ends(
+        self, conditions: HasTimingConfig, topology: Topology, steps: int, routes: Hashable, rates: Hashable
+    ) -> list[float]:
+        """Return the time at which each of the first ``steps`` steps ends on another network.
+
+        Args:
+            routes, rates: identify how its routes differ from those of ``conditions`` (None: not), and its link rates.
+        """
+        key = repr(conditions.compute), steps, routes, rates
+        if key not in self._ends:
+            shared = self._shared.setdefault(routes, SharedResults(self._shared[None].graphs))
+            changed = Conditions.model_construct(
+                mesh=conditions.mesh, network=topology, compute=conditions.compute, overlap=conditions.overlap
+            )
+            self._ends[key] = self._replay(changed, shared, steps).columns["simulated_seconds"][:steps]
+        return self._ends[key]
+
+    def _replay(self, conditions: HasTimingConfig, shared: SharedResults, last_step: int | None) -> Replay:
+        options = {"shared": shared, "last_step": last_step, "is_cut_off": self._is_cut_off}
+        return replay(self._recording, conditions, shortcuts=True, **options)
+
+
+class _Links(NamedTuple):
+    """Links with the bytes that they carry, by (tensor, purpose, axis)."""
+
+    indices: frozenset[int]
+    sizes: Counter[tuple[str, str, str]]
+
+
+class _Search:
+    """The bottleneck of a recording under one set of timing settings. Savings are fractions of the step time."""
+
+    def __init__(
+        self, finder: BottleneckFinder, conditions: HasTimingConfig, replayed: Replay, shared: SharedResults
+    ) -> None:
+        self._finder = finder
+        self._conditions = conditions
+        self._topology = conditions.network
+        self._replayed = replayed
+        self._network = replayed.network
+        self._shared = shared
+        self._entries = [(entry, count) for entry, count in replayed.ledger.count_entries(finder.weigh) if count]
+        self._links: dict[tuple[str, float | None], _Links] = {}
+        self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
+        self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])
+        step = self._weights @ self._seconds
+        self._exposed = max(0.0, 1 - self._weights @ replayed.columns["compute_seconds"] / step) if step else 0.0
+        self._savings: dict[str, float] = {}
+        self._has_buffers = False
+
+    def run(self) -> Bottleneck:
+        """Lift the constraints, and return the one with the largest share."""
+        limit: Limit = "compute"
+        link = next(self._iter_used_keys(), None)
+        shares: dict[Limit, float] = {}
+        if self._exposed > MIN_EXPOSED_FRACTION:
+            self._lift_constraints()
+            if rates := [key for key in self._savings if key not in (_WINDOW, "latency", "waiting")]:
+                tightest = max(rates, key=self._round_saving)
+                shares["bandwidth"] = self._round_saving(tightest)
+        elif self._exposed > MIN_LATENCY_OF_STEP:
+            self._savings["latency"] = self._lift_latency()
+        others: tuple[Limit, ...] = ("window", "latency", "waiting")
+        shares |= {name: self._round_saving(name) for name in others if name in self._savings}
+        if self._exposed > MIN_EXPOSED_FRACTION:
+            limit = max(shares, key=shares.__getitem__)
+            link = tightest if limit == "bandwidth" else link
+        least = max(MIN_LATENCY_OF_EXPOSED * self._exposed, MIN_LATENCY_OF_STEP)
+        latency = self._explain_latency() if limit == "latency" or shares.get("latency", 0.0) >= least else None
+        shares["compute"] = round(float(1 - self._exposed), 4)
+        if link is None:
+            return Bottleneck(limit, None, 0.0, (), shares=shares, latency=latency)
+        sizes = self._get_links(link).sizes
+        steps = int(self._weights.sum())
+        traffic = list_largest_traffic(sizes, steps, self._finder.largest_parameters)
+        keys, rate = self._find_limiting_rate(link, limit == "bandwidth")
+        text = describe_links(self._topology, self._conditions.workers, keys, rate)
+        text += " with network.outages" * bool(self._topology.outages)
+        return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency)
+
+    def _round_saving(self, key: str) -> float:
+        """Round a saving, so that replays with and without shortcuts give the same result, also in a tie."""
+        return round(max(0.0, float(self._savings[key])), 4)
+
+    def _is_explained(self) -> bool:
+        return sum(max(0.0, saving) for saving in self._savings.values()) >= (1 - _MAX_UNEXPLAINED) * self._exposed
+
+    def _lift_constraints(self) -> None:
+        savings = self._savings
+        if self._conditions.mesh.stages > 1:  # bubbles may leave nothing to explain
+            savings["waiting"] = self._exposed - self._lift_everything()
+            if self._is_explained():
+                return
+        savings["latency"] = self._lift_latency()
+        keys = self._iter_used_keys()
+        slowest = next(keys, None)
+        lifted: list[str] = []
+        for key in chain([slowest] if slowest else [], [_WINDOW], keys):
+            self._add_throughput_limit(key, lifted)
+            lifted.append(key)
+            if key == _WINDOW and not self._is_explained():
+                savings["waiting"] = self._exposed - self._lift_everything()
+            if self._is_explained():
+                break
+        else:
+            # What remains on unlimited links is latency, including the fixed costs that a library has per collective.
+            unlimited = self._save(frozenset(range(len(self._network.links))), has_windows=False)
+            savings["latency"] = max(savings["latency"], self._lift_everything() - unlimited)
+        if savings.get(_WINDOW, 0.0) > _MAX_UNEXPLAINED * self._exposed and not self._is_tcp_window_tightest():
+            savings["latency"] += savings.pop(_WINDOW)
+            self._has_buffers = True
+
+    def _add_throughput_limit(self, key: str, lifted: list[str]) -> None:
+        """Record the saving of a link rate or the window, and credit what it hides together with one of ``lifted``."""
+        added = self._lift(*lifted, key) - self._lift(*lifted)
+        own = self._savings[key] = self._lift(key) if added > _MIN_SAVING else 0.0
+        if added - own > _MIN_SAVING:
+            partner = max(lifted, key=lambda other: self._lift(other, key) - self._lift(other))
+            self._savings[key if own > self._lift(partner) + _MIN_SAVING else partner] += added - own
+
+    def _is_tcp_window_tightest(self) -> bool:
+        """Return whether a larger ``network.window`` helps on unlimited links, or else a library's buffers limit."""
+        links = frozenset(range(len(self._network.links)))
+        wider = self._topology.model_copy(update={"window": 2**60}).network(self._conditions.workers)
+        return self._measure(RelaxedNetwork(wider, links), "wider") > self._save(links) + _MIN_SAVING
+
+    def _lift(self, *keys: str) -> float:
+        """Return the saving without the limits of some link rates and of the window."""
+        links = frozenset[int]().union(*(self._get_links(key).indices for key in keys if key != _WINDOW))
+        return self._save(links, _WINDOW not in keys) if keys else 0.0
+
+    def _lift_latency(self) -> float:
+        return self._measure(RelaxedNetwork(self._network, delays=lambda source, target: _NO_DELAY), "no latency")
+
+    def _lift_everything(self) -> float:
+        return self._measure_topology(Star(bandwidth=UNLIMITED_RATE, latency=0.0), "instant", None)
+
+    def _save(self, links: frozenset[int], has_windows: bool = True) -> float:
+        relaxed = RelaxedNetwork(self._network, links, has_windows=has_windows)
+        return self._measure(relaxed, None if has_windows else "no windows")
+
+    def _measure(self, network: Network, routes: Hashable) -> float:
+        topology = PrebuiltTopology.model_construct(built=network, collectives=self._topology.collectives)
+        return self._measure_topology(topology, routes, network.capacities.tobytes())
+
+    def _measure_topology(self, topology: Topology, routes: Hashable, rates: Hashable) -> float:
+        steps = self._sample_steps
+        weights = self._weights[:steps]
+        ends = self._finder.list_step_ends(self._conditions, topology, steps, routes, rates)
+        return float(1 - weights @ np.diff(ends, prepend=0.0) / (weights @ self._seconds[:steps]))
+
+    @cached_property
+    def _sample_steps(self) -> int:
+        """The least number of first steps that have the means of the whole run, and so can stand for it."""
+        compute = np.array(self._replayed.columns["compute_seconds"])
+        values = np.array([compute, self._seconds - compute, self._replayed.list_sent()], dtype=np.float64)
+        counts = np.cumsum(self._weights)
+        means = np.cumsum(values * self._weights, axis=1) / np.maximum(counts, 1)
+        whole = means[:, -1:]
+        return 1 + int(np.argmax((abs(means - whole) <= _SAMPLE_TOLERANCE * abs(whole)).all(axis=0) & (counts > 0)))
+
+    def _iter_used_keys(self) -> Iterator[str]:
+        """Yield the rate settings of the links that carry bytes, slowest first. ``speed`` stands for other links."""
+        return (key for key in (*list_rate_keys(self._topology), "speed") if self._get_links(key).sizes)
+
+    def _get_links(self, key: str, rate: float | None = None) -> _Links:
+        if (key, rate) not in self._links:
+            if key == "speed":
+                known = (self._get_links(other).indices for other in list_rate_keys(self._topology))
+                indices = frozenset(range(len(self._network.links))).difference(*known)
+            else:
+                indices = find_links(self._topology, self._network, key, rate)
+            traffic = LinkTraffic(
+                self._topology, self._network, self._conditions.mesh.shape.sizes, indices, self._shared
+            )
+            sizes = Counter[tuple[str, str, str]]()
+            for entry, count in self._entries:
+                sizes[entry.tensor, entry.purpose, entry.axis] += count * traffic.count(entry)
+            self._links[key, rate] = _Links(indices, +sizes)
+        return self._links[key, rate]
+
+    def _find_limiting_rate(self, key: str, is_limit: bool) -> tuple[list[str], float | None]:
+        """Among the directions and sites in use, return the settings and rate that cost most, or else the lowest."""
+        by_rate = list_main_rates(self._topology, self._conditions.workers, key)
+        if list(by_rate.values()) == [[key]] and isinstance(getattr(self._topology, key), float):
+            return [key], None
+        used = [rate for rate in by_rate if self._get_links(key, rate).sizes][:_MAX_RATES]
+        best = min(used, default=None)
+        most = _MIN_SAVING
+        for rate in used if is_limit and len(used) > 1 else ():
+            if (saving := self._save(self._get_links(key, rate).indices)) > most:
+                best = rate
+                most = saving
+            if most >= self._savings[key] / 2:
+                break
+        return ([key], None) if best is None else (by_rate[best], best)
+
+    def _explain_latency(self) -> Latency:
+        """Return the setting whose removal saves at least half of the latency, and the transfers that it delays."""
+        setting = None
+        waiting = [entry for entry, _ in self._entries if entry.group_size > 1]
+        for key in list_latency_keys(self._topology):
+            changed = self._topology.model_copy(update=scale_rates(self._topology, key, 0.0))
+            delays = changed.network(self._conditions.workers).route
+            if not (delayed := self._select_delayed(waiting, delays)):
+                continue
+            saving = self._measure(RelaxedNetwork(self._network, delays=delays), f"no {key}")
+            if saving + _MIN_SAVING >= (self._lift_latency() if self._has_buffers else self._savings["latency"]) / 2:
+                setting = key
+                waiting = delayed
+                break
+        counts = np.array(self._replayed.count_sequential_transfers(waiting))
+        nouns = sorted({"messages" if entry.op == "send" else "collectives" for entry in waiting}) or ["collectives"]
+        text = setting and describe_latency(self._topology, setting)
+        mean = float(np.average(counts, weights=self._weights))
+        return Latency(
+            setting, text, mean, int(counts[self._weights > 0].max()), " and ".join(nouns), self._has_buffers
+        )
+
+    def _select_delayed(self, entries: list[LedgerEntry], delays: Callable[[int, int], Route]) -> list[LedgerEntry]:
+        """Return the transfers between whose workers ``delays`` has a lower latency than the network."""
+        by_axis = MeshGroups(self._conditions.mesh.shape.sizes).by_axis
+        is_delayed = {
+            (axis, workers): any(
+                delays(first, other).latency < self._network.route(first, other).latency
+                for first, *others in ([workers] if workers else by_axis[axis])
+                for other in others
+            )
+            for axis, workers in {(entry.axis, entry.workers) for entry in entries}
+        }
+        return [entry for entry in entries if is_delayed[entry.axis, entry.workers]]
