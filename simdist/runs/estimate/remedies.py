@@ -64,7 +64,7 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
         largest = bottleneck.traffic[0]
         if largest.axis in ("shards", "expert_shards", "experts"):
             yield from _list_smaller_shard_groups(scenario)
-        if bottleneck.limit != "latency" or (bottleneck.latency and bottleneck.latency.has_buffers):
+        if bottleneck.limit != "latency" or bottleneck.has_buffers:
             yield from _list_smaller_messages(scenario, largest.purpose, largest.axis)
         if isinstance(every := getattr(scenario.schedule, "every", None), int) and scenario.lockstep:
             yield {"schedule.every": _FACTOR * every}

@@ -39,8 +39,7 @@ class Latency(NamedTuple):
         setting: the network setting that causes at least half of it, and ``text`` the same with its value. None if no
             setting does, as with the links of a file or NCCL's fixed cost per collective.
         transfers, peak: the mean number per step and the largest in one step, for the worker that has the most.
-        noun: whether these are collectives, messages or both.
-        has_buffers: whether it includes the round trips for which a library's full buffers stall large messages.
+        noun: ``collective``, ``message``, or ``transfer`` for both.
     """
 
     setting: str | None
@@ -48,7 +47,12 @@ class Latency(NamedTuple):
     transfers: float
     peak: int
     noun: str
-    has_buffers: bool
+
+    def describe_transfers(self) -> str:
+        """Return a clause on how many transfers wait for it."""
+        mean = f"{self.transfers:,.0f}" if self.transfers >= 100 else f"{self.transfers:.3g}"
+        text = f"{mean} {self.noun}s per step wait for it" if mean != "1" else f"1 {self.noun} per step waits for it"
+        return text + f", up to {self.peak:,} in one step" * (self.peak > 1.5 * self.transfers)
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,8 @@ class Bottleneck:
         shares: by limit, the fraction of the step that it takes. A limit that had no need to be measured is absent.
             With overlap, the shares may sum to more than 1.
         latency: set if latency is the limit or takes a large share besides.
+        has_buffers: whether a library's buffers, such as NCCL's, cap each connection per round trip and cause most of
+            the limit's share. They count as ``window`` if that is tighter still, and otherwise as ``latency``.
     """
 
     limit: Limit
@@ -77,6 +83,7 @@ class Bottleneck:
     link_text: str = ""
     shares: Mapping[Limit, float] = field(default_factory=dict)
     latency: Latency | None = None
+    has_buffers: bool = False
 
     @property
     def label(self) -> str:
@@ -90,26 +97,20 @@ class Bottleneck:
         return self._name(self.limit)
 
     def describe(self, where: str = "") -> str:
-        """Return one or two sentences on the limit and on a large latency, with their shares of the step.
+        """Return the sentences on the limit and on a large latency, with their shares of the step.
 
         Args:
             where: words that follow "Bottleneck", such as ``at 1Gbit/s``.
         """
-        text = f"{' '.join(['Bottleneck', *where.split()])}: {self.cause}, {self.shares[self.limit]:.0%} of the step."
-        if (latency := self.latency) is None:
-            return text
-        mean = f"{latency.transfers:,.0f}" if latency.transfers >= 100 else f"{latency.transfers:.3g}"
-        waits = f"{mean} {latency.noun} per step wait for it"
-        if mean == "1":
-            waits = f"1 {latency.noun.replace('s and', ' or').removesuffix('s')} per step waits for it"
-        if latency.peak > 1.5 * latency.transfers:
-            waits += f", up to {latency.peak:,} in one step"
-        if latency.has_buffers:
-            waits += ", and the buffers of network.collectives cap each connection per round trip"
-        if self.limit == "latency":
-            return f"{text} {waits}."
-        name = self._name("latency")
-        return f"{text} L{name[1:]} takes {self.shares['latency']:.0%}: {waits}."
+        head = f"Bottleneck {where}".rstrip()
+        sentences = [f"{head}: {self.cause}, {self.shares[self.limit]:.0%} of the step."]
+        if self.has_buffers:
+            verb = "would then cap" if self.limit == "window" else "cap"
+            sentences.append(f"The buffers of network.collectives {verb} the bytes per round trip.")
+        if self.latency is not None:
+            share = f"L{self._name('latency')[1:]} takes {self.shares['latency']:.0%}: "
+            sentences.append(f"{share * (self.limit != 'latency')}{self.latency.describe_transfers()}.")
+        return " ".join(sentences)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as plain data."""

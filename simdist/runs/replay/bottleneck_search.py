@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from simdist.communication.ledger import LedgerEntry
+from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.network.bottleneck_links import find_links, list_main_rates, scale_rates
 from simdist.network.builtin_topologies.star import Star
 from simdist.network.flow_simulator import Route
@@ -29,7 +29,13 @@ from simdist.results.steady_steps import SteadySteps
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.recording import RecordedSteps, Replay
-from simdist.scenario.link_rates import describe_latency, describe_links, list_latency_keys, list_rate_keys
+from simdist.scenario.link_rates import (
+    UNLIMITED_WINDOW,
+    describe_latency,
+    describe_links,
+    list_latency_keys,
+    list_rate_keys,
+)
 from simdist.scenario.timing_config import Conditions, HasTimingConfig
 from simdist.timing.event.types import MeshGroups
 from simdist.timing.link_traffic import LinkTraffic
@@ -41,7 +47,7 @@ MIN_EXPOSED_FRACTION = 0.1
 MIN_LATENCY_OF_EXPOSED = 0.2
 MIN_LATENCY_OF_STEP = 0.01
 #: The fraction of the exposed communication that may remain unexplained.
-_MAX_UNEXPLAINED = 0.1
+_MAX_UNEXPLAINED = 0.15
 #: The first steps stand for all if their mean compute time, exposed time and bytes differ by at most this fraction.
 _SAMPLE_TOLERANCE = 0.02
 #: The fraction of a step below which a saving counts as none.
@@ -82,13 +88,18 @@ class BottleneckFinder:
         self._ends: dict[Hashable, list[float]] = {}
 
     def find(
-        self, conditions: HasTimingConfig, replayed: Replay | None = None, shared: SharedResults | None = None
+        self,
+        conditions: HasTimingConfig,
+        replayed: Replay | None = None,
+        shared: SharedResults | None = None,
+        ledger: Ledger | None = None,
     ) -> Bottleneck:
         """Return what limits the mean step time under the given network, compute and overlap settings.
 
         Args:
             replayed: the recording's replay under these settings, if the caller has one.
             shared: results from networks that differ from this one only in their link rates.
+            ledger: has the transfers of ``replayed`` at any times, and saves building its own.
 
         Raises:
             InputError: if the settings do not suit the recording.
@@ -98,7 +109,7 @@ class BottleneckFinder:
             self._shared = {None: shared}
             self._ends = {}
         replayed = replayed or self._replay(conditions, shared, self._last_step)
-        return _Search(self, conditions, replayed, shared).run()
+        return _Search(self, conditions, replayed, replayed.ledger if ledger is None else ledger, shared).run()
 
     def list_step_ends(
         self, conditions: HasTimingConfig, topology: Topology, steps: int, routes: Hashable, rates: Hashable
@@ -133,15 +144,21 @@ class _Search:
     """The bottleneck of a recording under one set of timing settings. Savings are fractions of the step time."""
 
     def __init__(
-        self, finder: BottleneckFinder, conditions: HasTimingConfig, replayed: Replay, shared: SharedResults
+        self,
+        finder: BottleneckFinder,
+        conditions: HasTimingConfig,
+        replayed: Replay,
+        ledger: Ledger,
+        shared: SharedResults,
     ) -> None:
         self._finder = finder
         self._conditions = conditions
         self._topology = conditions.network
         self._replayed = replayed
+        self._ledger = ledger
         self._network = replayed.network
         self._shared = shared
-        self._entries = [(entry, count) for entry, count in replayed.ledger.count_entries(finder.weigh) if count]
+        self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
         self._links: dict[tuple[str, float | None], _Links] = {}
         self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
         self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])
@@ -178,7 +195,8 @@ class _Search:
         keys, rate = self._find_limiting_rate(link, limit == "bandwidth")
         text = describe_links(self._topology, self._conditions.workers, keys, rate)
         text += " with network.outages" * bool(self._topology.outages)
-        return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency)
+        has_buffers = self._has_buffers and limit in ("window", "latency")
+        return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency, has_buffers)
 
     def _round_saving(self, key: str) -> float:
         """Round a saving, so that replays with and without shortcuts give the same result, also in a tie."""
@@ -193,9 +211,11 @@ class _Search:
             savings["waiting"] = self._exposed - self._lift_everything()
             if self._is_explained():
                 return
-        savings["latency"] = self._lift_latency()
         keys = self._iter_used_keys()
         slowest = next(keys, None)
+        # Latency takes at most the time that is left without these links' limit.
+        if not slowest or 1 - self._lift(slowest) >= MIN_LATENCY_OF_EXPOSED * self._exposed:
+            savings["latency"] = self._lift_latency()
         lifted: list[str] = []
         for key in chain([slowest] if slowest else [], [_WINDOW], keys):
             self._add_throughput_limit(key, lifted)
@@ -207,10 +227,9 @@ class _Search:
         else:
             # What remains on unlimited links is latency, including the fixed costs that a library has per collective.
             unlimited = self._save(frozenset(range(len(self._network.links))), has_windows=False)
-            savings["latency"] = max(savings["latency"], self._lift_everything() - unlimited)
-        if savings.get(_WINDOW, 0.0) > _MAX_UNEXPLAINED * self._exposed and not self._is_tcp_window_tightest():
-            savings["latency"] += savings.pop(_WINDOW)
-            self._has_buffers = True
+            savings["latency"] = max(savings.get("latency", 0.0), self._lift_everything() - unlimited)
+        if savings.get(_WINDOW, 0.0) > _MAX_UNEXPLAINED * self._exposed:
+            self._separate_buffers()
 
     def _add_throughput_limit(self, key: str, lifted: list[str]) -> None:
         """Record the saving of a link rate or the window, and credit what it hides together with one of ``lifted``."""
@@ -220,11 +239,15 @@ class _Search:
             partner = max(lifted, key=lambda other: self._lift(other, key) - self._lift(other))
             self._savings[key if own > self._lift(partner) + _MIN_SAVING else partner] += added - own
 
-    def _is_tcp_window_tightest(self) -> bool:
-        """Return whether a larger ``network.window`` helps on unlimited links, or else a library's buffers limit."""
+    def _separate_buffers(self) -> None:
+        """Find whether a library's buffers limit the bytes in flight once ``network.window`` does not."""
         links = frozenset(range(len(self._network.links)))
-        wider = self._topology.model_copy(update={"window": 2**60}).network(self._conditions.workers)
-        return self._measure(RelaxedNetwork(wider, links), "wider") > self._save(links) + _MIN_SAVING
+        wider = self._topology.model_copy(update={"window": UNLIMITED_WINDOW}).network(self._conditions.workers)
+        limited = self._save(links)
+        by_setting = self._measure(RelaxedNetwork(wider, links), "wider window") - limited
+        self._has_buffers = by_setting < (self._save(links, has_windows=False) - limited) / 2
+        if self._has_buffers and by_setting <= _MIN_SAVING:
+            self._savings["latency"] = self._savings.get("latency", 0.0) + self._savings.pop(_WINDOW)
 
     def _lift(self, *keys: str) -> float:
         """Return the saving without the limits of some link rates and of the window."""
@@ -255,7 +278,9 @@ class _Search:
     def _sample_steps(self) -> int:
         """The least number of first steps that have the means of the whole run, and so can stand for it."""
         compute = np.array(self._replayed.columns["compute_seconds"])
-        values = np.array([compute, self._seconds - compute, self._replayed.list_sent()], dtype=np.float64)
+        sent = self._ledger.sum_bytes_by_step()
+        sizes = [sent[step] for step in range(1, len(compute) + 1)]
+        values = np.array([compute, self._seconds - compute, sizes], dtype=np.float64)
         counts = np.cumsum(self._weights)
         means = np.cumsum(values * self._weights, axis=1) / np.maximum(counts, 1)
         whole = means[:, -1:]
@@ -312,11 +337,13 @@ class _Search:
                 waiting = delayed
                 break
         counts = np.array(self._replayed.count_sequential_transfers(waiting))
-        nouns = sorted({"messages" if entry.op == "send" else "collectives" for entry in waiting}) or ["collectives"]
-        text = setting and describe_latency(self._topology, setting)
-        mean = float(np.average(counts, weights=self._weights))
+        nouns = {"message" if entry.op == "send" else "collective" for entry in waiting}
         return Latency(
-            setting, text, mean, int(counts[self._weights > 0].max()), " and ".join(nouns), self._has_buffers
+            setting,
+            setting and describe_latency(self._topology, setting),
+            float(np.average(counts, weights=self._weights)),
+            int(counts[self._weights > 0].max()),
+            nouns.pop() if len(nouns) == 1 else "transfer",
         )
 
     def _select_delayed(self, entries: list[LedgerEntry], delays: Callable[[int, int], Route]) -> list[LedgerEntry]:

@@ -114,6 +114,7 @@ def load_recorded_run(folder: Path, conditions: Conditions, overridden: Collecti
 class _CachedLedger:
     """The transfer log and bytes per step for one choice of collective algorithms, reused across networks."""
 
+    ledger: Ledger
     table: LedgerTable
     sha256: str
     sent: list[int]
@@ -160,9 +161,10 @@ class RecordedLockstepRun(RecordedRun):
             MeshTraffic(phase.conditions, phase.replayed.network, transfers, phase.shared)
             for phase, transfers in zip(phases, cached.transfers, strict=True)
         ]
-        replayed = phases[0].replayed if len(phases) == 1 else None
-        spans = self._ledger_times(times)
-        return ReplayResult(columns, cached.table, spans, cached.sha256, trace, conditions, traffic, replayed=replayed)
+        result = ReplayResult(
+            columns, cached.table, self._ledger_times(times), cached.sha256, trace, conditions, traffic
+        )
+        return result if len(phases) > 1 else replace(result, replayed=phases[0].replayed, ledger=cached.ledger)
 
     def _list_conditions(self, latest: Conditions, overridden: Collection[str]) -> list[Conditions]:
         former = list_former_conditions(self._changes, latest.to_dict(), overridden) if self._changes else []
@@ -204,7 +206,9 @@ class RecordedLockstepRun(RecordedRun):
                 raise InputError(
                     f"{self.folder / 'program.json'} is damaged ({sum(sent):.1e} bytes sent); run the scenario again"
                 )
-            self._ledgers[plans] = _CachedLedger(LedgerTable(ledger), ledger.sha256(), sent, per_worker, transfers)
+            self._ledgers[plans] = _CachedLedger(
+                ledger, LedgerTable(ledger), ledger.sha256(), sent, per_worker, transfers
+            )
         return self._ledgers[plans]
 
     def _ledger_times(self, times: Sequence[StepTimes]) -> NDArray[np.float64]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from simdist.communication.ledger import Ledger
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import mean_times
 from simdist.results.io.retimed_tables import LedgerTable
@@ -32,6 +33,7 @@ class ReplayResult:
         headline: the entries of ``summary.json`` that only a launched script or an imported run has.
         steady: for a launched script, the steps that give its step time, and their transfers.
         replayed: the replay of the recorded steps, unless the run changed its mesh.
+        ledger: the transfers of ``replayed`` without their times, if several networks share them.
     """
 
     columns: dict[str, Any]
@@ -44,6 +46,7 @@ class ReplayResult:
     headline: dict[str, Any] = field(default_factory=dict)
     steady: tuple[SteadySteps, MeshTraffic] | None = None
     replayed: Replay | None = None
+    ledger: Ledger | None = None
 
     def count_link_bytes(self, key: str = "bandwidth") -> float | None:
         """Return the bytes per step on the links whose rate is ``network.<key>``; None if there are no such links."""

@@ -177,7 +177,9 @@ def retime_run(
             link_bytes.append({f"network.{key}": priced.count_steady_link_bytes(key) for key in changed})
             steady_means.append(priced.summarize_steady_steps())
             if finds_bottlenecks:
-                bottlenecks.append(finder.find(point.scenario, priced.replayed, priced.traffic[-1].shared))
+                bottlenecks.append(
+                    finder.find(point.scenario, priced.replayed, priced.traffic[-1].shared, priced.ledger)
+                )
         notes = [describe_sites(points[0].scenario)] if sites else []
         if varies_bandwidth and explained:
             durations = [
