@@ -31,7 +31,7 @@ ELSEWHERE: dict[str, tuple[Sample, str]] = {
     "slow islands": (Sample(TwoLevel(island_size=2, island_bandwidth=SLOW), 4), "network.island_bandwidth"),
     "one server": (Sample(RailOptimised(server_bandwidth=SLOW), 4), "network.server_bandwidth"),
     "one host": (Sample(Star(workers_per_host=4, host_bandwidth_shared=SLOW), 4), "network.host_bandwidth_shared"),
-    "one worker": (Sample(Star(), 1), "compute or latency"),
+    "one worker": (Sample(Star(), 1), "compute"),
 }
 
 
@@ -79,7 +79,7 @@ def test_the_times_follow_the_bandwidth_or_it_is_said_why_not(
         seconds.insert(3, find_runs([folder])[0].summary["simulated_seconds"])  # the run's own, at 1 Gbit/s
         alike = any(one < other * 1.0005 for one, other in pairwise(seconds))
         assert ("Same time" in said) == alike
-        assert not alike or "limited by" in said
+        assert "Bottleneck at" in said
     else:
         assert status == 2
         assert re.search("network.bandwidth: got 10kbit/s, .*no link .*network.bandwidths", said)
@@ -105,16 +105,17 @@ def test_equal_times_come_with_what_decides(name: str, tmp_path: Path, capsys: p
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
     assert status == 0
     assert len(set(times(folder).values())) == 1
-    assert re.search(f"Same time .*network.bandwidth=10Mbit/s to 1Gbit/s: limited by {what}", said)
+    assert re.search(f"Bottleneck at 10Mbit/s: (the links of )?{what}, .* Likewise at 100Mbit/s", said)
+    assert "Same time from network.bandwidth=10Mbit/s to 1Gbit/s" in said
     # one value is held against the run's own
     said = retimed(capsys, folder, "--set=network.bandwidth=20Mbit/s")[1]
-    assert f"network.bandwidth=20Mbit/s to 1Gbit/s: limited by {what}" in said
+    assert re.search(f"Bottleneck: (the links of )?{what}, .*network.bandwidth=20Mbit/s to 1Gbit/s", said)
     table = tabulate_utilization(find_runs([folder]))
     if sample.workers == 1:
         assert table.rows[0].limiting_settings == ""
     else:
         told = table.tables()[0].note
-        assert re.fullmatch(f"never, SGD: .*network.bandwidth, {what} limits .*%", told)
+        assert re.fullmatch(f"never, SGD: .*network.bandwidth, .*% by the links of {what}", told)
 
 
 def test_a_file_s_links_follow_a_limit_below_them(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -129,7 +130,7 @@ def test_a_recorded_bandwidth_is_what_decides(tmp_path: Path, capsys: pytest.Cap
     folder = recorded(tmp_path / "run", Sample(Star(trace={"path": str(tmp_path / "trace.csv")}), 4))
     status, said = retimed(capsys, folder, "--over=network.bandwidth=10Mbit/s,100Mbit/s")
     assert status == 0
-    assert "limited by network.trace" in said
+    assert "the links of topology star with network.trace" in said
     table = tabulate_utilization(find_runs([folder])).tables()[0]
     assert set(table.texts[0][1:-1]) == {"varies"}
     assert "varies, SGD: " in table.note
@@ -221,18 +222,16 @@ def test_a_number_without_its_unit_is_told(tmp_path: Path, capsys: pytest.Captur
     assert "400Gbit/s" in retimed(capsys, folder, "--over=network.bandwidth=400,1Gbit/s")[1]
 
 
-def test_windows_and_plans_that_decide_are_named() -> None:
+def test_equal_and_longer_times_at_a_higher_bandwidth_are_noted() -> None:
     def at(rate: float, **network: Any) -> Scenario:
         scenario = Scenario.from_dict({"workload": {"name": "teacher"}, "optimizer": {"name": "sgd", "lr": 0.1}})
         return scenario.model_copy(update={"network": Star(bandwidth=rate, latency="40ms", **network)})
 
-    (line,) = explain_bandwidth_plateaus(
-        [(at(1e9), 2.0), (at(1e10), 2.0)], lambda one: 1.0 if one.network.window else 2.0
-    )
-    assert re.match("Same time .*network.bandwidth=1Gbit/s to 10Gbit/s: .*network.window", line)
+    (line,) = explain_bandwidth_plateaus([(at(1e9), 2.0), (at(1e10), 2.0)])
+    assert re.match("Same time .*network.bandwidth=1Gbit/s to 10Gbit/s", line)
     for plan, why in (("nccl(gpu=a100)", "nccl(algorithm=tree)"), ("auto", "collective algorithm")):
         (line,) = explain_bandwidth_plateaus(
-            [(at(rate, collectives=plan), seconds) for rate, seconds in ((1e9, 1.0), (1e10, 2.0))], lambda _: 1.0
+            [(at(rate, collectives=plan), seconds) for rate, seconds in ((1e9, 1.0), (1e10, 2.0))]
         )
         assert re.match("Slower .*network.bandwidth=1Gbit/s to 10Gbit/s: ", line)
         assert why in line

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +20,7 @@ import numpy as np
 from simdist.communication.ledger import Ledger, LedgerEntry
 from simdist.network.bottleneck_links import find_links, list_main_rates, scale_rates
 from simdist.network.builtin_topologies.star import Star
-from simdist.network.flow_simulator import Route
+from simdist.network.flow_simulator import Route, WindowLimit
 from simdist.network.network import Network
 from simdist.network.relaxed_network import UNLIMITED_RATE, PrebuiltTopology, RelaxedNetwork
 from simdist.network.topology import Topology
@@ -54,8 +54,8 @@ _SAMPLE_TOLERANCE = 0.02
 _MIN_SAVING = 1e-3
 #: How many of the lowest rates of directions and sites are lifted in turn.
 _MAX_RATES = 4
-#: Stands for the limits on bytes in flight, among the keys of link rates.
-_WINDOW = "window"
+#: The savings that are not those of a link rate, in the order in which they win a tie.
+_OTHER_LIMITS: tuple[Limit, ...] = ("window", "latency", "waiting")
 _NO_DELAY = Route((), 0.0)
 
 
@@ -158,35 +158,34 @@ class _Search:
         self._ledger = ledger
         self._network = replayed.network
         self._shared = shared
+        self._all_links = frozenset(range(len(self._network.links)))
         self._entries = [(entry, count) for entry, count in ledger.count_entries(finder.weigh) if count]
         self._links: dict[tuple[str, float | None], _Links] = {}
         self._seconds = np.diff(replayed.columns["simulated_seconds"], prepend=0.0)
         self._weights = np.array([finder.weigh(step) for step in range(1, len(self._seconds) + 1)])
         step = self._weights @ self._seconds
-        self._exposed = max(0.0, 1 - self._weights @ replayed.columns["compute_seconds"] / step) if step else 0.0
+        compute = self._weights @ replayed.columns["compute_seconds"]
+        self._exposed = max(0.0, float(1 - compute / step)) if step else 0.0
         self._savings: dict[str, float] = {}
         self._has_buffers = False
 
     def run(self) -> Bottleneck:
         """Lift the constraints, and return the one with the largest share."""
-        limit: Limit = "compute"
-        link = next(self._iter_used_keys(), None)
-        shares: dict[Limit, float] = {}
-        if self._exposed > MIN_EXPOSED_FRACTION:
+        is_compute_bound = self._exposed <= MIN_EXPOSED_FRACTION
+        if not is_compute_bound:
             self._lift_constraints()
-            if rates := [key for key in self._savings if key not in (_WINDOW, "latency", "waiting")]:
-                tightest = max(rates, key=self._round_saving)
-                shares["bandwidth"] = self._round_saving(tightest)
         elif self._exposed > MIN_LATENCY_OF_STEP:
             self._savings["latency"] = self._lift_latency()
-        others: tuple[Limit, ...] = ("window", "latency", "waiting")
-        shares |= {name: self._round_saving(name) for name in others if name in self._savings}
-        if self._exposed > MIN_EXPOSED_FRACTION:
-            limit = max(shares, key=shares.__getitem__)
-            link = tightest if limit == "bandwidth" else link
+        # Rounding makes replays with and without shortcuts give the same result, also in a tie.
+        savings = {key: round(max(0.0, saving), 4) for key, saving in self._savings.items()}
+        tightest = max((key for key in savings if key not in _OTHER_LIMITS), key=savings.__getitem__, default=None)
+        shares: dict[Limit, float] = {"bandwidth": savings[tightest]} if tightest else {}
+        shares |= {name: savings[name] for name in _OTHER_LIMITS if name in savings}
+        limit = "compute" if is_compute_bound else max(shares, key=shares.__getitem__)
+        shares["compute"] = round(1 - self._exposed, 4)
         least = max(MIN_LATENCY_OF_EXPOSED * self._exposed, MIN_LATENCY_OF_STEP)
         latency = self._explain_latency() if limit == "latency" or shares.get("latency", 0.0) >= least else None
-        shares["compute"] = round(float(1 - self._exposed), 4)
+        link = tightest if limit == "bandwidth" else next(self._iter_used_keys(), None)
         if link is None:
             return Bottleneck(limit, None, 0.0, (), shares=shares, latency=latency)
         sizes = self._get_links(link).sizes
@@ -195,40 +194,37 @@ class _Search:
         keys, rate = self._find_limiting_rate(link, limit == "bandwidth")
         text = describe_links(self._topology, self._conditions.workers, keys, rate)
         text += " with network.outages" * bool(self._topology.outages)
-        has_buffers = self._has_buffers and limit in ("window", "latency")
+        has_buffers = self._has_buffers and (limit == "window" if "window" in savings else latency is not None)
         return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency, has_buffers)
-
-    def _round_saving(self, key: str) -> float:
-        """Round a saving, so that replays with and without shortcuts give the same result, also in a tie."""
-        return round(max(0.0, float(self._savings[key])), 4)
-
-    def _is_explained(self) -> bool:
-        return sum(max(0.0, saving) for saving in self._savings.values()) >= (1 - _MAX_UNEXPLAINED) * self._exposed
 
     def _lift_constraints(self) -> None:
         savings = self._savings
+        negligible = _MAX_UNEXPLAINED * self._exposed
         if self._conditions.mesh.stages > 1:  # bubbles may leave nothing to explain
             savings["waiting"] = self._exposed - self._lift_everything()
-            if self._is_explained():
+            if self._lift_everything() <= negligible:
                 return
         keys = self._iter_used_keys()
-        slowest = next(keys, None)
-        # Latency takes at most the time that is left without these links' limit.
-        if not slowest or 1 - self._lift(slowest) >= MIN_LATENCY_OF_EXPOSED * self._exposed:
+        lifted = list(islice(keys, 1))
+        savings |= {key: self._lift(key) for key in lifted}
+        # Latency takes at most the time that is left without the limit of the slowest links.
+        if 1 - self._lift(*lifted) >= MIN_LATENCY_OF_EXPOSED * self._exposed:
             savings["latency"] = self._lift_latency()
-        lifted: list[str] = []
-        for key in chain([slowest] if slowest else [], [_WINDOW], keys):
+        if self._exposed - sum(savings.values()) <= negligible:
+            return
+        unlimited = self._save(self._all_links, has_windows=False)
+        if self._exposed - unlimited - savings.get("latency", 0.0) > negligible:
+            savings["waiting"] = self._exposed - self._lift_everything()
+            # This includes the fixed cost that a library such as NCCL has for each collective.
+            savings["latency"] = max(savings.get("latency", 0.0), self._lift_everything() - unlimited)
+        for key in chain(["window"] * self._has_windows, keys):
+            # Another link rate matters only if it could be the limit, or hides a part of it.
+            least = negligible if key == "window" else max((savings[other] for other in lifted), default=0.0)
+            if unlimited - self._lift(*lifted) <= least:
+                break
             self._add_throughput_limit(key, lifted)
             lifted.append(key)
-            if key == _WINDOW and not self._is_explained():
-                savings["waiting"] = self._exposed - self._lift_everything()
-            if self._is_explained():
-                break
-        else:
-            # What remains on unlimited links is latency, including the fixed costs that a library has per collective.
-            unlimited = self._save(frozenset(range(len(self._network.links))), has_windows=False)
-            savings["latency"] = max(savings.get("latency", 0.0), self._lift_everything() - unlimited)
-        if savings.get(_WINDOW, 0.0) > _MAX_UNEXPLAINED * self._exposed:
+        if savings.get("window", 0.0) > negligible:
             self._separate_buffers()
 
     def _add_throughput_limit(self, key: str, lifted: list[str]) -> None:
@@ -241,18 +237,25 @@ class _Search:
 
     def _separate_buffers(self) -> None:
         """Find whether a library's buffers limit the bytes in flight once ``network.window`` does not."""
-        links = frozenset(range(len(self._network.links)))
         wider = self._topology.model_copy(update={"window": UNLIMITED_WINDOW}).network(self._conditions.workers)
-        limited = self._save(links)
-        by_setting = self._measure(RelaxedNetwork(wider, links), "wider window") - limited
-        self._has_buffers = by_setting < (self._save(links, has_windows=False) - limited) / 2
+        limited = self._save(self._all_links)
+        by_setting = self._measure(RelaxedNetwork(wider, self._all_links), "wider window") - limited
+        self._has_buffers = by_setting < (self._save(self._all_links, has_windows=False) - limited) / 2
         if self._has_buffers and by_setting <= _MIN_SAVING:
-            self._savings["latency"] = self._savings.get("latency", 0.0) + self._savings.pop(_WINDOW)
+            self._savings["latency"] = self._savings.get("latency", 0.0) + self._savings.pop("window")
+
+    @cached_property
+    def _has_windows(self) -> bool:
+        """Whether any route may be long enough to have a window. None is longer than a detour through worker 0."""
+        pairs = [(0, worker) for worker in range(self._network.workers)]
+        there = max(self._network.route(first, other).word for first, other in pairs)
+        back = max(self._network.route(other, first).word for first, other in pairs)
+        return self._topology.window_over(there + back) != WindowLimit()
 
     def _lift(self, *keys: str) -> float:
-        """Return the saving without the limits of some link rates and of the window."""
-        links = frozenset[int]().union(*(self._get_links(key).indices for key in keys if key != _WINDOW))
-        return self._save(links, _WINDOW not in keys) if keys else 0.0
+        """Return the saving without the limits of some link rates and of the ``window``."""
+        links = frozenset[int]().union(*(self._get_links(key).indices for key in keys if key != "window"))
+        return self._save(links, "window" not in keys) if keys else 0.0
 
     def _lift_latency(self) -> float:
         return self._measure(RelaxedNetwork(self._network, delays=lambda source, target: _NO_DELAY), "no latency")
@@ -261,8 +264,9 @@ class _Search:
         return self._measure_topology(Star(bandwidth=UNLIMITED_RATE, latency=0.0), "instant", None)
 
     def _save(self, links: frozenset[int], has_windows: bool = True) -> float:
-        relaxed = RelaxedNetwork(self._network, links, has_windows=has_windows)
-        return self._measure(relaxed, None if has_windows else "no windows")
+        keeps_routes = has_windows or not self._has_windows
+        relaxed = RelaxedNetwork(self._network, links, has_windows=keeps_routes)
+        return self._measure(relaxed, None if keeps_routes else "no windows")
 
     def _measure(self, network: Network, routes: Hashable) -> float:
         topology = PrebuiltTopology.model_construct(built=network, collectives=self._topology.collectives)
@@ -294,7 +298,7 @@ class _Search:
         if (key, rate) not in self._links:
             if key == "speed":
                 known = (self._get_links(other).indices for other in list_rate_keys(self._topology))
-                indices = frozenset(range(len(self._network.links))).difference(*known)
+                indices = self._all_links.difference(*known)
             else:
                 indices = find_links(self._topology, self._network, key, rate)
             traffic = LinkTraffic(
@@ -331,7 +335,7 @@ class _Search:
             delays = changed.network(self._conditions.workers).route
             if not (delayed := self._select_delayed(waiting, delays)):
                 continue
-            saving = self._measure(RelaxedNetwork(self._network, delays=delays), f"no {key}")
+            saving = self._measure(RelaxedNetwork(self._network, delays=delays), ("without", key))
             if saving + _MIN_SAVING >= (self._lift_latency() if self._has_buffers else self._savings["latency"]) / 2:
                 setting = key
                 waiting = delayed
