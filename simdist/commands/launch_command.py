@@ -89,7 +89,7 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings, bottle
     where = f"{summary['workers']} workers {_describe_links(settings)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
     lines[1:1] = describe_caveats(summary) + describe_host_limit(summary, settings.compute)
-    if bottleneck is not None:
+    if bottleneck is not None and summary["simulated_seconds"]:
         lines.insert(1, bottleneck.describe())
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")

@@ -160,6 +160,7 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
         "import sys; from pathlib import Path; from simdist.runs.retime.inputs import read_timing_config; "
         "from simdist.runs.retime.run_bottleneck import find_run_bottleneck; "
         "find_run_bottleneck(Path('run'), read_timing_config(Path('run'))); "
-        "print([name for name in sys.modules if name.startswith(('torch', 'simdist.runs.estimate', 'simdist.runs.launch'))])"
+        "heavy = ('torch', 'simdist.runs.estimate', 'simdist.runs.launch'); "
+        "print([name for name in sys.modules if name.startswith(heavy)])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"

@@ -273,6 +273,7 @@ def test_watch_gives_no_total_for_a_running_script(launch: Launch, call: Call) -
 def test_run_repeats_the_launch(launch: Launch, call: Call) -> None:
     first = read_run(launch("a", "--sparse", wire={"all_gather": "int8"}))
     again = read_result(call, "run", first.path / "scenario.yaml", "--out", "again")
+    assert again.pop("bottleneck")["link"] == "network.bandwidth"
     assert {**again, "wall_seconds": 0} == {**first.summary, "wall_seconds": 0, "folder": "again"}
     other = simdist.run(first.path, settings={"seed": 1})
     assert (other.summary["final_train_loss"], other.settings["launch"]["args"]) == (3.0, ["--sparse"])

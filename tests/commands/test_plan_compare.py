@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -145,7 +146,7 @@ def test_links_with_their_own_values_set_the_curve_and_the_study(topology, tmp_p
     command = ["plan", "gpt2-124m", "--compare", "--out=out", *options, *(f"--set={one}" for one in settings)]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
-    assert "Bottleneck: latency." in result.output
+    assert re.search(r"Bottleneck: latency( \(network.latencies\))?, \d+% of the step", result.output)
     assert result.stdout.startswith("Fastest: one site alone.")
     alone, _, method, _ = methods = json.loads(Path("out/plan.json").read_text())["methods"]
     assert (alone["workers"], method["method"]) == (1, "AdamW")

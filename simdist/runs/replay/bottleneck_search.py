@@ -78,11 +78,13 @@ class BottleneckFinder:
     ) -> None:
         summary = summary or {}
         steady = summary.get("steady_steps")
+        if steady is None and "communication" in summary and summary.get("steps", 0) > 2:
+            steady = {"first": 2, "last": summary["steps"] - 1}  # a launch that stored none, without setup and teardown
         self.weigh = SteadySteps(**steady).weigh if steady else get_repetition(summary).count_occurrences
         self.largest_parameters = largest_parameters or {}
         self._recording = recording
         self._is_cut_off = summary.get("status") in ("stopped", "interrupted", "failed")
-        self._last_step = last_step or (summary["steps"] if self._is_cut_off else None)
+        self._last_step = last_step or (summary.get("steps") if self._is_cut_off else None)
         self._routing = RoutingCache()
         self._shared: dict[Hashable, SharedResults] = {}
         self._ends: dict[Hashable, list[float]] = {}

@@ -30,10 +30,12 @@ from simdist.runs.launch.caveats import assess_caveats
 from simdist.runs.launch.headline import summarize_steps
 from simdist.runs.launch.shapes import assess_memory
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
+from simdist.runs.replay.bottleneck import Bottleneck
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import RoutingCache, replay
 from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepReplay, LockstepSteps
-from simdist.runs.replay.recording import RecordedSteps, Replay
+from simdist.runs.replay.recording import Replay
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
@@ -48,11 +50,10 @@ class RecordedRun(ABC):
     Attributes:
         steps: the run's ``steps.parquet``.
         summary: the run's ``summary.json``.
-        recording: the steps on the run's last mesh.
         missing_costs: whether the recording lacks compute costs; see :func:`lacks_costs`.
     """
 
-    recording: RecordedSteps
+    _finder: BottleneckFinder
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -80,6 +81,10 @@ class RecordedRun(ABC):
     def original_seconds(self) -> float:
         """The simulated duration of the original run, in seconds."""
         return float(self.summary["simulated_seconds"])
+
+    def find_bottleneck(self, priced: ReplayResult) -> Bottleneck:
+        """Return what limits the step time of a replay, on the run's last mesh."""
+        return self._finder.find(priced.conditions, priced.replayed, priced.traffic[-1].shared, priced.ledger)
 
     def summarize(self, priced: ReplayResult) -> dict[str, Any]:
         """Return the contents of ``summary.json`` for a replay of the run under other timing settings."""
@@ -140,7 +145,7 @@ class RecordedLockstepRun(RecordedRun):
     ) -> None:
         super().__init__(folder)
         self._program, self._parts = recording.ops(), recording.split_by_mesh()
-        self.recording = LockstepSteps(self._parts[-1])
+        self._finder = BottleneckFinder(LockstepSteps(self._parts[-1]), self.summary)
         self._structures = [list({id(ops): ops for ops in part}.values()) for part in self._parts]
         self._changes, self._overridden = recording.mesh_changes, overridden
         for structures, one in zip(self._structures, self._list_conditions(conditions, ()), strict=True):
@@ -230,7 +235,8 @@ class RecordedEventRun(RecordedRun):
 
     def __init__(self, folder: Path, transcript: EventLog) -> None:
         super().__init__(folder)
-        self.recording = EventSteps(transcript)
+        self._recording = EventSteps(transcript)
+        self._finder = BottleneckFinder(self._recording, self.summary)
         self._launched = was_launched(folder)
         self._warmup = _read_warmup(folder / "steps.parquet") if self._launched else []
         self._cache = RoutingCache()
@@ -270,7 +276,7 @@ class RecordedEventRun(RecordedRun):
         last_step = len(self.steps.step_numbers) if is_cut_off else None
         shared = self._cache.get(conditions)
         replayed = replay(
-            self.recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
+            self._recording, conditions, shared=shared, trace=trace, last_step=last_step, is_cut_off=is_cut_off
         )
         self.check_step_count(len(replayed.columns["simulated_seconds"]))
         return replayed
@@ -290,7 +296,7 @@ class RecordedImportedRun(RecordedRun):
     def __init__(self, folder: Path, conditions: Conditions) -> None:
         super().__init__(folder)
         self._repeated = read_repeated_steps(folder, conditions, self.summary)
-        self.recording = self._repeated.recording
+        self._finder = BottleneckFinder(self._repeated.recording, self.summary)
         self.check_step_count(self.summary["steps"])
 
     def replay(self, conditions: Conditions, traced: bool) -> ReplayResult:

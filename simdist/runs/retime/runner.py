@@ -19,7 +19,6 @@ from simdist.results.io.schemas import Summary, read_json
 from simdist.results.io.stored_mesh import BUBBLES_NOTE
 from simdist.results.launched_scripts import describe_memory_shortage
 from simdist.runs.replay.bottleneck import Bottleneck
-from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.resume_validation import TIMING_SECTIONS, check_timing_keys
 from simdist.runs.retime.inputs import read_timing_config, reject_time_overflow, was_launched
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
@@ -165,7 +164,6 @@ def retime_run(
         traced = len(points) <= MAX_TRACED_NETWORKS
         steady_means = []
         bottlenecks = []
-        finder = BottleneckFinder(recorded.recording, recorded.summary)
         rows, link_bytes, formatter = [], [], _SettingsFormatter()
         for point in points:
             priced = recorded.replay(point.scenario, traced)
@@ -177,9 +175,7 @@ def retime_run(
             link_bytes.append({f"network.{key}": priced.count_steady_link_bytes(key) for key in changed})
             steady_means.append(priced.summarize_steady_steps())
             if finds_bottlenecks:
-                bottlenecks.append(
-                    finder.find(point.scenario, priced.replayed, priced.traffic[-1].shared, priced.ledger)
-                )
+                bottlenecks.append(recorded.find_bottleneck(priced))
         notes = [describe_sites(points[0].scenario)] if sites else []
         if varies_bandwidth and explained:
             durations = [

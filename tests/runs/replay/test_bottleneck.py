@@ -243,6 +243,7 @@ def test_steps_count_as_the_summary_says():
     assert find(steps, conditions).limit == "bandwidth"
     steady = find(steps, conditions, {"steady_steps": {"first": 2, "last": 2}})
     assert (steady.limit, steady.size) == ("latency", 16)
+    assert find(steps, conditions, {"communication": [], "steps": 3}) == steady
     repetition = {"after": 1, "period": 1, "repeats": 1598, "sampled": False}
     assert find(steps, conditions, {"repetition": repetition}).shares["latency"] == pytest.approx(0.8, abs=0.02)
 
