@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cached_property
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -212,30 +212,30 @@ class _Search:
         # Latency takes at most the time that is left without the limit of the slowest links.
         if 1 - self._lift(*lifted) >= MIN_LATENCY_OF_EXPOSED * self._exposed:
             savings["latency"] = self._lift_latency()
-        if self._exposed - sum(savings.values()) <= negligible:
-            return
-        unlimited = self._save(self._all_links, has_windows=False)
-        if self._exposed - unlimited - savings.get("latency", 0.0) > negligible:
-            savings["waiting"] = self._exposed - self._lift_everything()
-            # This includes the fixed cost that a library such as NCCL has for each collective.
-            savings["latency"] = max(savings.get("latency", 0.0), self._lift_everything() - unlimited)
-        for key in chain(["window"] * self._has_windows, keys):
-            # Another link rate matters only if it could be the limit, or hides a part of it.
-            least = negligible if key == "window" else max((savings[other] for other in lifted), default=0.0)
-            if unlimited - self._lift(*lifted) <= least:
-                break
-            self._add_throughput_limit(key, lifted)
-            lifted.append(key)
+        # On long links, the window usually hides a part of the link rate's share.
+        if self._exposed - sum(savings.values()) > _SAMPLE_TOLERANCE * self._exposed and self._has_windows:
+            self._add_throughput_limit("window", lifted)
+        if self._exposed - sum(savings.values()) > negligible:
+            unlimited = self._save(self._all_links, has_windows=False)
+            if self._exposed - unlimited - savings.get("latency", 0.0) > negligible:
+                savings["waiting"] = self._exposed - self._lift_everything()
+                # This includes the fixed cost that a library such as NCCL has for each collective.
+                savings["latency"] = max(savings.get("latency", 0.0), self._lift_everything() - unlimited)
+            for key in keys:
+                if unlimited - self._lift(*lifted) <= max(savings[other] for other in lifted):
+                    break  # the faster links together cannot be the limit
+                self._add_throughput_limit(key, lifted)
         if savings.get("window", 0.0) > negligible:
             self._separate_buffers()
 
     def _add_throughput_limit(self, key: str, lifted: list[str]) -> None:
-        """Record the saving of a link rate or the window, and credit what it hides together with one of ``lifted``."""
+        """Add a link rate or the window to ``lifted``. Record its saving, and what it hides with one of the others."""
         added = self._lift(*lifted, key) - self._lift(*lifted)
         own = self._savings[key] = self._lift(key) if added > _MIN_SAVING else 0.0
         if added - own > _MIN_SAVING:
             partner = max(lifted, key=lambda other: self._lift(other, key) - self._lift(other))
             self._savings[key if own > self._lift(partner) + _MIN_SAVING else partner] += added - own
+        lifted.append(key)
 
     def _separate_buffers(self) -> None:
         """Find whether a library's buffers limit the bytes in flight once ``network.window`` does not."""

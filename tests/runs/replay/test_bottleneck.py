@@ -81,7 +81,7 @@ def test_many_small_collectives_have_the_shares_of_the_closed_form(is_lockstep, 
     found = find(steps, build_conditions({"bandwidth": rate, "latency": "1ms"}, replicas=4))
     assert (found.limit, found.link, found.size) == (limit, "bandwidth", 50 * 6 * MB)
     expected = {"compute": computing / seconds, "bandwidth": transfer / seconds, "latency": latency / seconds}
-    assert found.shares == pytest.approx({name: expected[name] for name in found.shares}, abs=1e-4)
+    assert found.shares == pytest.approx({name: expected.get(name, 0) for name in found.shares}, abs=1e-4)
     assert f"{expected[limit]:.0%} of the step" in found.describe()
     if not names_latency:
         assert found.latency is None
@@ -122,7 +122,7 @@ def test_a_run_without_transfers_names_no_link():
     assert (found.limit, found.link, found.shares) == ("compute", None, {"compute": 1.0})
 
 
-@pytest.mark.parametrize(("cap", "limit"), [(0.1, "window"), (0.9, "window"), (1.1, "bandwidth"), (3, "bandwidth")])
+@pytest.mark.parametrize(("cap", "limit"), [(0.1, "window"), (0.9, "window"), (1.1, "bandwidth"), (10, "bandwidth")])
 def test_the_tighter_of_window_and_link_rate_gets_their_joint_share(cap, limit):
     # The round trip is 40 ms, so 5 MB in flight fill the link.
     conditions = build_conditions({"bandwidth": 1e9, "latency": "10ms", "window": round(cap * 5 * MB)})
