@@ -32,7 +32,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--verbose", action="store_true", help="also print every table as Markdown")
     given = parser.parse_args(arguments)
 
-    comparison = build_comparison(given.runs, given.target, with_alternatives=True)
+    comparison = build_comparison(given.runs, given.target, explained=True)
     given.out.mkdir(parents=True, exist_ok=True)
     for drawn in draw_all(comparison):
         if drawn.figure is not None:

@@ -97,7 +97,7 @@ def report(
     request: dict[str, Any] = {"retime": networks}
     if isinstance(runs, Run | Study) and not (placement or networks):
         request = describe_request([runs] if isinstance(runs, Run) else runs)
-    comparison = build_comparison(folders, target, by, **request, with_alternatives=True)
+    comparison = build_comparison(folders, target, by, **request, explained=True)
     comparison = note_partial_settings(comparison, settings or {})
     folder = choose_report_folder(folders, None if out is None else Path(out))
     return write_report(comparison, folder, tabulate_method_utilization(comparison, settings), inches)

@@ -30,6 +30,7 @@ from simdist.results.reporting.html_report import (
     write_report,
 )
 from simdist.results.summary_tables.base import Table
+from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.results.summary_tables.budgets import build_loss_in_time_table
 from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
@@ -40,7 +41,7 @@ from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
 
 #: Tables printed by ``--verbose``.
-VERBOSE_TABLES = ("winners", "assumptions", "baseline", "methods", "bandwidth_needed")
+VERBOSE_TABLES = ("winners", "assumptions", "baseline", "methods", "bottlenecks", "bandwidth_needed")
 #: The value of ``--table`` that selects every table.
 ALL = "all"
 
@@ -87,7 +88,7 @@ def report_command(
         raise InputError("--figure writes no tables; expected none of --csv, --latex, --table and --verbose with it")
     inches = parse_figure_width(figure_width, "--figure-width")
     by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
-    comparison = build_comparison(paths, target, by, trusted, retime=retime, with_alternatives=True)
+    comparison = build_comparison(paths, target, by, trusted, retime=retime, explained=True)
     comparison = note_partial_settings(comparison, parse_set(changes))
     folder = choose_report_folder(paths, out)
     tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
@@ -153,6 +154,8 @@ def _write_csv(found: Sequence[Table], folder: Path) -> None:
 def _print_summary(comparison: Comparison) -> None:
     print(wrap(state_conclusion(comparison)), end="\n\n")
     print(format_headline_table(comparison, get_width()), end="\n\n")
+    if bottlenecks := describe_bottlenecks(comparison):
+        print(*map(wrap, bottlenecks), sep="\n", end="\n\n")
     print(wrap(" ".join(f"{name}: {text}." for name, text in describe_experiment(comparison).items())))
     for definition in define_labels(comparison):
         print(wrap(definition))

@@ -11,7 +11,10 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.files.yaml_io import dump_yaml
 from simdist.launcher.protocol import Outcome, StepRecord
 from simdist.results.io.run_reader import find_runs
+from simdist.results.reporting.html_report import build_report_data
+from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.runs.launch import driver
+from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.retime.inputs import read_repeated_steps, read_timing_config
 from simdist.runs.retime.required_bandwidth import tabulate_utilization
 from simdist.runs.retime.run_bottleneck import find_run_bottleneck
@@ -164,3 +167,23 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
         "print([name for name in sys.modules if name.startswith(heavy)])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
+
+
+@pytest.mark.parametrize(("latency", "limits"), [("0s", ["bandwidth", "compute"]), ("1s", ["latency", "latency"])])
+def test_a_report_states_the_bottleneck_at_both_ends(ask, latency, limits):
+    Path("scenario.yaml").write_text(dump_yaml(SCENARIO))
+    ask(
+        "run",
+        "scenario.yaml",
+        "--out=run",
+        f"--set=network.latency={latency}",
+        "--set=network.window=1TB",
+    )
+    retimed = retime(ask, "run", "network.bandwidth=1Mbit/s,1Tbit/s")
+    comparison = build_comparison([Path("run")], explained=True)
+    data = build_report_data(comparison)
+    [by_network] = data["bottleneck"].values()
+    assert [by_network["1 Mbit/s"], by_network["1 Tbit/s"]] == retimed
+    assert [data["bottlenecks"][0][name].split()[0] for name in ("1 Mbit/s", "1 Tbit/s")] == limits
+    stated = [sentence.partition(": ")[2] for sentence in describe_bottlenecks(comparison)]
+    assert stated == [one["text"].partition(": ")[2] for one in retimed]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -68,6 +68,20 @@ _INDEPENDENT_OF_TARGET = (
 )  # fmt: skip
 
 
+class StepLimit(Protocol):
+    """The parts of a :class:`simdist.runs.replay.bottleneck.Bottleneck` that a report shows."""
+
+    @property
+    def limit(self) -> str: ...
+
+    @property
+    def label(self) -> str: ...
+
+    def describe(self, where: str = "") -> str: ...
+
+    def to_dict(self) -> dict[str, Any]: ...
+
+
 class Alternative(NamedTuple):
     """The same methods and target under another timing assumption.
 
@@ -104,6 +118,7 @@ class Comparison:
         baseline_target: the default target, if too few methods reach it and ``target`` is a loss that they share.
         alignment: a sentence on the runs that were retimed to match the others; empty if none were.
         alternatives: the other assumptions under which the conclusion was tested.
+        bottlenecks: method -> name of the first and the last of :attr:`networks` -> what limits a step there.
     """
 
     runs: Sequence[Run]
@@ -120,6 +135,7 @@ class Comparison:
     baseline_target: Target | None = None
     alignment: str = ""
     alternatives: Sequence[Alternative] = ()
+    bottlenecks: Mapping[str, Mapping[str, StepLimit]] = field(default_factory=dict)
 
     def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
         """Yield the comparison at each of ``losses``, which are values of the target's curve.

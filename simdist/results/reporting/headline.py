@@ -6,7 +6,7 @@ import math
 import textwrap
 from typing import NamedTuple
 
-from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.comparison import MAX_SHOWN_METHODS, OWN_NETWORK, Comparison
 from simdist.results.compare.confidence_intervals import Interval, mean_interval, paired_difference
 from simdist.results.compare.fastest_ranges import FastestRange, describe_imprecision
 from simdist.results.compare.labels import join_labels, join_words, quote_label, rate_label
@@ -61,7 +61,7 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
     if large := [one.label for one in comparison.shown if describe_memory_shortage(one.runs[0].summary)]:
         statements.append(f"{join_labels(large, limit=3)} {'does' if len(large) == 1 else 'do'} not fit in memory.")
-    if len(comparison.shown) < len(comparison.methods):
+    if len(comparison.methods) > MAX_SHOWN_METHODS:
         statements.append(f"Among the {len(comparison.shown)} methods shown:")
     if comparison.lacks_losses:
         statements += [f"{_describe_steps(comparison)}.", f"No loss was recorded; {_describe_bytes(comparison)}."]

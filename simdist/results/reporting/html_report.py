@@ -47,6 +47,7 @@ from simdist.results.reporting.headline import (
 from simdist.results.summary_tables.alternatives import AS_STATED, build_fastest_table
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
+from simdist.results.summary_tables.bottlenecks import build_bottleneck_table, describe_bottlenecks
 from simdist.results.summary_tables.budgets import build_budget_table, build_loss_in_time_table
 from simdist.results.summary_tables.comparison import (
     describe_one_site,
@@ -196,6 +197,7 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates += [*time_tables(comparison), step_time_table(comparison), setting_table(comparison)]
     candidates = [mark_near_misses(table, comparison) for table in candidates]
     candidates.insert(1, build_fastest_table(comparison))
+    candidates.append(build_bottleneck_table(comparison))
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
     return [table.mark_origin(comparison.origin) for table in candidates if table.rows]
@@ -222,6 +224,10 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
         "conclusion": state_conclusion(comparison),
         "fastest": [*map(_export_range, comparison.ranges)],
         "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
+        "bottleneck": {
+            label: {name: limit.to_dict() for name, limit in by_network.items()}
+            for label, by_network in comparison.bottlenecks.items()
+        },
         **({"one_site": comparison.one_site._asdict()} if comparison.one_site else {}),
         "notices": [*comparison.notices(), *comparison.cautions],
         "target": {"loss": target.plain_loss, "kind": target.kind, "rule": target.rule}
@@ -287,6 +293,7 @@ def _render(
         alternatives=[one for one in comparison.alternatives if one.comparison],
         format_changes=format_changes,
         as_stated=AS_STATED,
+        describe_bottlenecks=describe_bottlenecks,
         build_conclusion=build_conclusion,
         get_range_color=partial(get_range_color, styles=assign_styles(comparison)),
         definitions=define_labels(comparison),

@@ -8,8 +8,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Mapping
 
-#: Relative difference up to which two lines give the same time.
-_TOLERANCE = 1e-10
+#: Relative difference up to which two times differ only by rounding.
+TOLERANCE = 1e-10
 
 
 class BandwidthCurve:
@@ -21,9 +21,16 @@ class BandwidthCurve:
     Args:
         simulate: returns the time at a bandwidth, or at a multiple of the links' rates.
         known: times that need no simulation.
+        tolerance: the relative difference up to which two lines give the same time.
     """
 
-    def __init__(self, simulate: Callable[[float], float], known: Mapping[float, float] | None = None) -> None:
+    def __init__(
+        self,
+        simulate: Callable[[float], float],
+        known: Mapping[float, float] | None = None,
+        tolerance: float = TOLERANCE,
+    ) -> None:
+        self._tolerance = tolerance
         self._simulate = simulate
         self._seconds = dict(known or {})
         self._rates = sorted(self._seconds)
@@ -35,7 +42,7 @@ class BandwidthCurve:
         if 0 < above < len(self._rates):
             between = self._follow_line(above - 1, rate)
             sides = [first for first in (above - 2, above) if 0 <= first < len(self._rates) - 1]
-            if any(abs(self._follow_line(first, rate) - between) <= _TOLERANCE * between for first in sides):
+            if any(abs(self._follow_line(first, rate) - between) <= self._tolerance * between for first in sides):
                 return between
         self._seconds[rate] = self._simulate(rate)
         insort(self._rates, rate)

@@ -12,6 +12,7 @@ from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.labels import quote_label
 from simdist.results.compare.methods import Method
+from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.timings import Timings
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.runs.retime.crossovers import refine_crossovers
@@ -51,6 +52,9 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
 
     An assumption is left out if the runs already have it, or if it is what they compare.
     """
+    if not comparison.lacks_losses:  # a method that is far from the target has no time under any assumption
+        timed = {*comparison.reaching, *find_near_misses(comparison)}
+        comparison = replace(comparison, shown=[method for method in comparison.shown if method.label in timed])
     simulator = RunSimulator(estimates=True)
     settings = {}
     for method in comparison.shown:
@@ -59,10 +63,7 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
                 simulator.load_recording(run)
                 settings[run] = simulator.read_settings(run)
         except InputError as error:
-            if comparison.lacks_losses or method.label in comparison.reaching:
-                return [Alternative("under other assumptions", {}, None, _explain(method, error))]
-            # A method that misses the target wins under no assumption.
-            comparison = replace(comparison, shown=[other for other in comparison.shown if other is not method])
+            return [Alternative("under other assumptions", {}, None, _explain(method, error))]
     subjects = find_subjects(comparison.shown_runs)
     alternatives = []
     for variation in _list_variations([*settings.values()]):

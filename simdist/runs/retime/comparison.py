@@ -29,6 +29,7 @@ from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.alternatives import list_alternatives
 from simdist.runs.retime.crossovers import refine_crossovers
 from simdist.runs.retime.inputs import read_shown_config, read_timing_config
+from simdist.runs.retime.report_bottlenecks import add_bottlenecks
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import depends_on_bandwidth
@@ -50,7 +51,7 @@ def build_comparison(
     *,
     retime: Mapping[str, list[Any]] = {},
     requested: Sequence[Path] = (),
-    with_alternatives: bool = False,
+    explained: bool = False,
 ) -> Comparison:
     """Compare the runs below ``paths`` with each other and with one site alone.
 
@@ -61,7 +62,7 @@ def build_comparison(
         retime: the grid at which the user has just had the runs retimed, which takes precedence over stored retimings.
             If it varies more than the bandwidth, one point gives the times, and the others are alternatives.
         requested: the same as the folders of retimings, if there is no grid.
-        with_alternatives: whether to test the conclusion under other assumptions.
+        explained: whether to find the bottlenecks, and test the conclusion under other assumptions.
     """
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
         runs = find_runs(paths)
@@ -73,8 +74,10 @@ def build_comparison(
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
         comparison = add_folder_context(decide(first), paths)
-        if not with_alternatives or count_choices(comparison) < 2:
+        if not explained:
             return comparison
+        if count_choices(comparison) < 2:
+            return add_bottlenecks(comparison)
         asked = [_describe_requested(comparison, decide(folders)) for folders in others[:MAX_REQUESTED_ALTERNATIVES]]
         if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
             obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
@@ -84,7 +87,7 @@ def build_comparison(
             for one in list_alternatives(comparison)
             if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
         ]
-        return replace(comparison, alternatives=[*asked, *usual])
+        return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
 
 
 def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:

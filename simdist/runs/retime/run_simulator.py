@@ -17,7 +17,7 @@ from simdist.results.compare.timings import list_bandwidths
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
-from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.replay.bandwidth_curve import TOLERANCE, BandwidthCurve
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
 from simdist.scenario.overrides import override
@@ -27,6 +27,8 @@ from simdist.scenario.timing_config import Conditions
 MAX_WAVES = 200_000
 #: The same for the simulated part of an estimate, of which a report needs about twenty for each method.
 MAX_ESTIMATED_WAVES = 20_000
+#: The relative error that interpolation may add to a time that is an estimate already.
+_ESTIMATE_TOLERANCE = 2e-3
 
 #: The time columns of a run, and the number of steps that they are estimated from, if they are not exact.
 _Times: TypeAlias = "tuple[Mapping[str, Column], int | None]"
@@ -94,7 +96,8 @@ class RunSimulator:
             ends[rate] = self.simulate(run, {**changes, "network.bandwidth": rate})["simulated_seconds"]
             return float(ends[rate][-1])
 
-        BandwidthCurve(simulate_duration).tabulate(rates)
+        is_estimate = self._simulate(run, {**changes, "network.bandwidth": rates[0]})[1] is not None
+        BandwidthCurve(simulate_duration, tolerance=_ESTIMATE_TOLERANCE if is_estimate else TOLERANCE).tabulate(rates)
         return {rate: {**run.steps, "simulated_seconds": _interpolate(ends, rate)} for rate in rates}
 
     def apply_changes(self, run: Run, changes: Mapping[str, Any], sections: Mapping[str, Any]) -> Run:

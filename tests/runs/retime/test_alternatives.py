@@ -31,7 +31,7 @@ def plan_pair(folder, **settings):
 
 
 def list_changes(folder, **options):
-    comparison = build_comparison([folder], with_alternatives=True, **options)
+    comparison = build_comparison([folder], explained=True, **options)
     return {one.name: dict(one.changes) for one in comparison.alternatives}
 
 
@@ -43,7 +43,7 @@ def pair(tmp_path_factory):
 
 
 def test_each_alternative_equals_the_report_with_its_settings(pair):
-    stated = build_comparison([pair], with_alternatives=True)
+    stated = build_comparison([pair], explained=True)
     assert {one.name: dict(one.changes) for one in stated.alternatives} == {
         "with overlap": {"overlap.policy": "fsdp"},
         "with 9% less compute time": {"compute.scale": 0.91},
@@ -103,13 +103,13 @@ def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     plan_pair(tmp_path)
     grid = {"overlap.policy": ["fsdp", "none"]}
     simdist.retime(tmp_path, grid)
-    comparison = build_comparison([tmp_path], retime=grid, with_alternatives=True)
+    comparison = build_comparison([tmp_path], retime=grid, explained=True)
     assert not any(run.changes for run in comparison.runs)
     assert comparison.alternatives[0].name.startswith("with overlap.policy=fsdp")
     assert sum("overlap" in one.name for one in comparison.alternatives) == 1
     grid = {"compute.mfu": [(count + 1) / 10 for count in range(MAX_REQUESTED_ALTERNATIVES + 3)]}
     simdist.retime(tmp_path, grid)
-    conclusion = state_conclusion(build_comparison([tmp_path], retime=grid, with_alternatives=True))
+    conclusion = state_conclusion(build_comparison([tmp_path], retime=grid, explained=True))
     assert "with compute.mfu=0.2" in conclusion
     assert "Not tested with 2 more" in conclusion
 
@@ -117,7 +117,7 @@ def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
 def test_runs_without_a_recording_are_not_called_robust(write_run, tmp_path):
     write_run("a", retimed=RATES)
     write_run("b", optimizer="dion", sent=1e5, flop_seconds=0.02, retimed=RATES)
-    data = build_report_data(build_comparison([tmp_path], with_alternatives=True))
+    data = build_report_data(build_comparison([tmp_path], explained=True))
     assert [(one["winners_hold"], one["fastest"]) for one in data["alternatives"]] == [(None, None)]
     assert "Not tested" in data["conclusion"]
     assert "hold" not in data["conclusion"]

@@ -1,0 +1,57 @@
+"""The bottlenecks of a report's methods."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from simdist.communication.event_log import EventLog
+from simdist.errors import InputError
+from simdist.results.compare.comparison import OWN_NETWORK, Comparison, StepLimit
+from simdist.results.compare.labels import join_labels, rate_label
+from simdist.results.io.run_reader import Run
+from simdist.runs.replay.bottleneck_search import BottleneckFinder
+from simdist.runs.replay.core import open_recording
+from simdist.runs.retime.event_step_times import EventStepTimes
+from simdist.runs.retime.inputs import read_recording, read_shown_config, reject_time_overflow
+from simdist.runs.retime.run_simulator import MAX_ESTIMATED_WAVES
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+
+#: Of an event-driven run with more waves over all workers, only the first cycles are searched.
+_MAX_WHOLE_WAVES = 2_000
+
+
+def add_bottlenecks(comparison: Comparison) -> Comparison:
+    """Add what limits the step of each method's first seed at the lowest and the highest bandwidth."""
+    common = comparison.timings.common
+    changes = {rate_label(rate): {"network.bandwidth": rate} for rate in (*common[:1], *common[-1:])} or {
+        OWN_NETWORK: {}
+    }
+    found: dict[str, dict[str, StepLimit]] = {}
+    for label, run in comparison.first_runs.items():
+        # The report says why a run cannot be simulated, next to its utilization.
+        with suppress(InputError), reject_time_overflow(run.path):
+            settings = read_shown_config(run)
+            finder = _build_finder(run, settings)
+            found[label] = {name: finder.find(override(settings, change)) for name, change in changes.items()}
+    highest = [*changes][-1]
+    notes = [*comparison.notes]
+    if limited := [label for label, by_network in found.items() if by_network[highest].limit == "window"]:
+        notes.append(
+            f"At the highest bandwidth, the TCP window limits {join_labels(limited)}. For tuned connections, add "
+            "--retime network.window=1GB."
+        )
+    return replace(comparison, bottlenecks=found, notes=notes)
+
+
+def _build_finder(run: Run, settings: Conditions) -> BottleneckFinder:
+    recording = open_recording(read_recording(run.path, settings))
+    log = recording.stored
+    if not isinstance(log, EventLog) or sum(map(len, log.wave_indices)) <= _MAX_WHOLE_WAVES:
+        return BottleneckFinder(recording, run.summary)
+    exact = run.imported or settings.network.network(settings.workers).varies
+    times = EventStepTimes(log, recording.count_steps(), exact, settings.mesh.stages, run.launched)
+    if times.count_simulated_waves(settings) > MAX_ESTIMATED_WAVES:
+        raise InputError(f"{run.label} is too large for a search")
+    return BottleneckFinder(recording, run.summary, times.simulated_steps)
