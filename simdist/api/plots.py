@@ -12,7 +12,8 @@ from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.io.run_reader import Run, align_runs
-from simdist.runs.retime.comparison import align_gpu_times, build_comparison
+from simdist.runs.retime.alignment import align_gpu_times
+from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.retime.run_simulator import RunSimulator
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from simdist.results.compare.loss_metrics import time_to_loss
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import list_winners
 from simdist.results.io.run_reader import Run, align_runs
-from simdist.runs.retime.comparison import compare_alike, list_retimed_folders
+from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.run_simulator import RunSimulator
 
 if TYPE_CHECKING:

@@ -156,9 +156,8 @@ def _print_summary(comparison: Comparison) -> None:
     print(format_headline_table(comparison, get_width()), end="\n\n")
     if bottlenecks := describe_bottlenecks(comparison):
         print(*map(wrap, bottlenecks), sep="\n", end="\n\n")
-    print(wrap(" ".join(f"{name}: {text}." for name, text in describe_experiment(comparison).items())))
-    for definition in define_labels(comparison):
-        print(wrap(definition))
+    facts = [f"{name}: {text}." for name, text in describe_experiment(comparison).items()]
+    print(wrap(" ".join([*facts, *define_labels(comparison)])))
     if (table := build_loss_in_time_table(comparison, brief=True)).rows:
         _show([table])
 

@@ -94,14 +94,15 @@ def sweep_command(
         for point in runner.match_renamed(points, sweep, place.local_folder).values():
             runner.relabel(place.local_folder / point.name, point.scenario.label)
         if retime:
-            board.print_line(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}")
+            then = ", then writing the report" if report else ""
+            board.print_line(f"Retiming each run under {networks} network{'s' if networks > 1 else ''}{then}")
             runs = {place.local_folder / outcome.point.name: outcome.point.scenario for outcome in outcomes}
             for note in retime_trained(runs, retime):
                 board.print_line(wrap(note))
         if report:
             from simdist.commands.report_command import report_command  # imports matplotlib
 
-            board.print_line("Writing the report\n")
+            board.print_line("" if retime else "Writing the report\n")
             trusted = [scenario.to_dict() for scenario in scenarios]
             data = report_command(
                 [place.local_folder], None, shown=place.display, verbose=verbose, trusted=trusted, retime=retime

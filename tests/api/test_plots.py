@@ -59,7 +59,7 @@ def test_bandwidths_are_those_that_runs_were_retimed_at(study: simdist.Study) ->
     for one in (study, elsewhere):
         drawn = [line for line in one.plot.time_vs_bandwidth(target=1e6).lines if line.get_label() in METHODS]
         assert [len(line.get_xdata()) for line in drawn] == [3, 3]
-    [legend] = study.plot.time_vs_bandwidth().figure.legends
+    [legend] = study.plot.time_vs_bandwidth(target=study[0].summary["final_val_loss"]).figure.legends
     assert re.fullmatch(rf"{[*METHODS][1]}: [\d.]+ short", legend.texts[-1].get_text())
 
 

@@ -172,13 +172,8 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
 @pytest.mark.parametrize(("latency", "limits"), [("0s", ["bandwidth", "compute"]), ("1s", ["latency", "latency"])])
 def test_a_report_states_the_bottleneck_at_both_ends(ask, latency, limits):
     Path("scenario.yaml").write_text(dump_yaml(SCENARIO))
-    ask(
-        "run",
-        "scenario.yaml",
-        "--out=run",
-        f"--set=network.latency={latency}",
-        "--set=network.window=1TB",
-    )
+    network = [f"--set=network.{one}" for one in (f"latency={latency}", "site_latency=0s", "window=1TB")]
+    ask("run", "scenario.yaml", "--out=run", "--set=compute.peak_flops=1e7", *network)
     retimed = retime(ask, "run", "network.bandwidth=1Mbit/s,1Tbit/s")
     comparison = build_comparison([Path("run")], explained=True)
     data = build_report_data(comparison)

@@ -206,7 +206,7 @@ def test_report_tells_missing_losses_from_divergence(launch: Launch, call: Call)
     report = read_result(call, "report", "runs")
     losses = {row["method"]: row["final training loss"] for row in report["methods"]}
     assert losses == {"train.py --nan": "inf", "train.py --silent": "–", "train.py --sparse": pytest.approx(5.5)}
-    assert [*report["experiment"]] == ["Script", "Device", "Network"]
+    assert [*report["experiment"]] == ["Script", "Device", "Network", "Overlap"]
     assert len(report["bandwidth_needed"]) == 3
 
 

@@ -23,6 +23,7 @@ from simdist.studies.loading import load_study
 from simdist.timing.compute import stragglers
 from simdist.timing.compute.profiles import read_profile
 from simdist.units import parse_rate, parse_size, parse_time
+from simdist.workloads.data.corpus import load_corpus
 from simdist.workloads.data.corpus_files import read_corpus_files
 
 
@@ -219,8 +220,8 @@ def test_string_arrays_and_parquet_headings(save, tmp_path):
 
 def test_raw_json_is_never_trained_on_silently(save):
     path = save("a.json", '[{"body": "a"}]')
-    with pytest.raises(InputError, match=r"row 1.*workload.field: body"):
-        read_corpus_files(path, "corpus", "auto")
+    with pytest.raises(InputError, match=r"row 1.*workload.fields={text: body}"):
+        load_corpus(f"file:{path}")
     assert "workload.field" in read_corpus_files(path.parent, "corpus", "auto").notes[-1]
     assert "workload.field" in read_corpus_files(save("b.json", f'{{"data": {ARRAY}}}'), "corpus", "auto").notes[-1]
     verbatim = read_corpus_files(path, "corpus", "text")

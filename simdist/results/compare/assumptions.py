@@ -61,7 +61,9 @@ def _assign_folders(runs: Sequence[Run], folders: Sequence[Path]) -> dict[Run, l
     by_parent: dict[str, list[Path]] = {}
     for folder in folders:
         by_parent.setdefault(os.path.realpath(folder.parent.parent), []).append(folder)
-    return {run: by_parent.get(os.path.realpath(run.path), []) for run in runs}
+    own = {run: by_parent.get(os.path.realpath(run.path), []) for run in runs}
+    # A run that was resumed after its retiming has other steps now.
+    return {run: [one for one in own[run] if one.name not in {old.name for old in run.outdated}] for run in runs}
 
 
 def _choose_stored(runs: Sequence[Run]) -> dict[Run, list[Path]]:

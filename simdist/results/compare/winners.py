@@ -119,8 +119,23 @@ def describe_alternatives(comparison: Comparison) -> str:
         sentences.append(f"{subject} change{'s' * is_single} {join_words(overturning)}.")
         subject = "It" if is_single else "They"
     if holding:
-        sentences.append(f"{subject} hold{'s' * is_single} {join_words([*holding])}{_describe_shift(holding)}.")
+        sentences.append(f"{subject} hold{'s' * is_single} {_join_names([*holding])}{_describe_shift(holding)}.")
     return " ".join([*sentences, *_describe_untested(comparison.alternatives)])
+
+
+def _join_names(names: Sequence[str]) -> str:
+    """Join the names of assumptions, of which neighbors share the words at their start and end.
+
+    >>> _join_names(["with overlap", "with 9% less compute time", "with 7% more compute time"])
+    'with overlap and with 9% less or 7% more compute time'
+    """
+    merged: list[list[str]] = []
+    for words in map(str.split, names):
+        if merged and len(words) > 3 and merged[-1][-2:] == words[-2:] and merged[-1][0] == words[0]:
+            merged[-1] = [*merged[-1][:-2], "or", *words[1:]]
+        else:
+            merged.append(words)
+    return join_words([*map(" ".join, merged)])
 
 
 def _describe_shift(shifts: Mapping[str, float]) -> str:
@@ -134,4 +149,4 @@ def _describe_shift(shifts: Mapping[str, float]) -> str:
 
 def _describe_untested(alternatives: Sequence[Alternative]) -> list[str]:
     obstacles = {one.name: one.obstacle for one in alternatives if one.comparison is None}
-    return [f"Not tested {join_words(names)}, because {why}." for why, names in group_by_reason(obstacles).items()]
+    return [f"Not tested {_join_names(names)}, because {why}." for why, names in group_by_reason(obstacles).items()]

@@ -101,7 +101,7 @@ def _criteria(comparison: Comparison) -> Iterator[tuple[Cell | str, Verdict, Cel
         if silent := [label for label, by_seed in sent.items() if max(by_seed.values()) == -math.inf]:
             others = tuple(label for label in sent if label not in silent)
             lead = Interval(0.0 if silent[1:] else math.inf, math.nan, len(sent[silent[0]]))
-            verdict = Verdict(silent[0], [*silent, *others][1], lead, tuple(silent[1:]), others)
+            verdict = Verdict(silent[0], [*silent, *others, ""][1], lead, tuple(silent[1:]), others)
             yield criterion, verdict, Cell(size_text(0), 0.0), "fewer"
         elif verdict := rank_methods(sent, comparison.final_losses).at():
             value = geomean_cell(mean_interval([*sent[verdict.leader].values()]), SIZE_SCALES)

@@ -11,7 +11,6 @@ from simdist.errors import InputError
 from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.labels import quote_label
-from simdist.results.compare.methods import Method
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.timings import Timings
 from simdist.results.io.run_reader import Run, StepColumns
@@ -63,18 +62,21 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
                 simulator.load_recording(run)
                 settings[run] = simulator.read_settings(run)
         except InputError as error:
-            return [Alternative("under other assumptions", {}, None, _explain(method, error))]
+            return [Alternative("under other assumptions", {}, None, _explain(quote_label(method.label), error))]
     subjects = find_subjects(comparison.shown_runs)
     alternatives = []
     for variation in _list_variations([*settings.values()]):
-        changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
-        if variation.key not in subjects and any(changes.values()):
-            alternatives.append(_apply(variation, changes, comparison, simulator))
+        try:
+            changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
+            if variation.key not in subjects and any(changes.values()):
+                alternatives.append(_apply(variation, changes, comparison, simulator))
+        except InputError as error:
+            alternatives.append(Alternative(variation.name, {}, None, _explain("the runs", error)))
     return alternatives
 
 
-def _explain(method: Method, error: InputError) -> str:
-    return f"{quote_label(method.label)} cannot be retimed: {str(error).partition(';')[0]}"
+def _explain(subject: str, error: InputError) -> str:
+    return f"{subject} cannot be retimed: {str(error).partition(';')[0]}"
 
 
 def _list_variations(settings: list[Conditions]) -> Iterator[_Variation]:
@@ -129,17 +131,14 @@ def _apply(
     own: dict[Run, StepColumns] = {}
     alone = dict(comparison.alone)
     for method in comparison.shown:
-        try:
-            for run in method.runs:
-                if common:
-                    steps[run] = simulator.simulate_curve(run, changes[run], common)
-                else:
-                    own[run] = simulator.simulate(run, changes[run])
-            if (times := alone.get(method.label)) and times.estimate:
-                settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
-                alone[method.label] = times._replace(seconds=times.estimate(settings))
-        except InputError as error:
-            return Alternative(variation.name, {}, None, _explain(method, error))
+        for run in method.runs:
+            if common:
+                steps[run] = simulator.simulate_curve(run, changes[run], common)
+            else:
+                own[run] = simulator.simulate(run, changes[run])
+        if (times := alone.get(method.label)) and times.estimate:
+            settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
+            alone[method.label] = times._replace(seconds=times.estimate(settings))
     varied = replace(comparison, timings=Timings(steps, common, own), alone=alone)
     first, *others = filter(None, changes.values())
     is_uniform = all(other == first for other in others)

@@ -50,6 +50,7 @@ def test_any_input_gives_a_few_lines_and_a_narrow_table(write_run, tmp_path, run
     comparison = compare([tmp_path], target)
     conclusion, table = state_conclusion(comparison), format_headline_table(comparison)
     assert expected in conclusion
+    assert build_report_data(comparison)["conclusion"] == conclusion
     assert len(conclusion.splitlines()) <= 3
     assert not {"nan", "inf"} & {*conclusion.split(), *table.split()}
     assert max(map(len, table.splitlines())) <= 100

@@ -12,7 +12,8 @@ from simdist.errors import InputError
 from simdist.results.compare.loss_metrics import time_to_loss
 from simdist.results.figures.comparison import draw_all
 from simdist.results.reporting.html_report import build_tables
-from simdist.runs.retime.comparison import DEFAULT_BANDWIDTHS, build_comparison
+from simdist.runs.retime.alignment import DEFAULT_BANDWIDTHS
+from simdist.runs.retime.comparison import build_comparison
 from tests.runs import resumed_runs
 from tests.schedules.test_invariants import DECODER, configure
 
