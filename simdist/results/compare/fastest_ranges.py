@@ -10,13 +10,15 @@ import numpy as np
 
 from simdist.results.compare.interpolation import TimeCurve, bound_seconds_below, interpolate_seconds
 from simdist.results.compare.labels import join_labels, rate_label
-from simdist.results.compare.ranking import Verdict, find_fastest_regions
+from simdist.results.compare.ranking import FastestRegion, Verdict, find_fastest_regions
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 
 #: A crossover is printed with two digits if its bounds are within this factor of each other.
 _PRECISION = 1.03
 #: points at which the bounds of a crossover are sought, on each side of it
 _SAMPLES = 300
+#: A range whose limits are within this factor is a sliver.
+_SLIVER = 1.1
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ def find_fastest_ranges(methods: Mapping[str, TimeCurve], alone: Mapping[str, Ti
         return []
     rates = sorted({rate for curve in curves.values() for rate in curve})
     seconds = {label: dict(zip(rates, interpolate_seconds(one, rates), strict=True)) for label, one in curves.items()}
-    regions = find_fastest_regions(seconds)
+    regions = _drop_slivers(seconds)
     wide = [one for one in regions if _round_rate(one.low) != _round_rate(one.high)] or regions[:1]
     edges = [rates[0], *(one.low for one in wide[1:]), rates[-1]]
     ranges: list[FastestRange] = []
@@ -103,6 +105,20 @@ def find_fastest_ranges(methods: Mapping[str, TimeCurve], alone: Mapping[str, Ti
             ranges[-1] = replace(ranges[-1], end=crossover)
             ranges.append(replace(current, start=crossover))
     return ranges
+
+
+def _drop_slivers(curves: Mapping[str, TimeCurve]) -> list[FastestRegion]:
+    """Return the fastest regions, without a choice that only ties with its neighbors just where they cross."""
+    regions = find_fastest_regions(curves)
+    labels = [region.label for region in regions]
+    for region in regions[1:-1]:
+        if region.high < _SLIVER * region.low and labels.count(region.label) == 1:
+            others = {label: curve for label, curve in curves.items() if label != region.label}
+            rates = np.geomspace(region.low, region.high, _SAMPLES)
+            best = np.min([interpolate_seconds(curve, rates) for curve in others.values()], axis=0)
+            if (best < (1 + TIE_TOLERANCE) * interpolate_seconds(curves[region.label], rates)).all():
+                return _drop_slivers(others)
+    return regions
 
 
 def describe_imprecision(ranges: Sequence[FastestRange]) -> list[str]:

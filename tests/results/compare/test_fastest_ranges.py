@@ -10,6 +10,7 @@ from simdist.commands.report_command import report_command
 from simdist.errors import InputError
 from simdist.results.compare.best_method import build_target_map, find_one_site_region
 from simdist.results.compare.comparison import compare
+from simdist.results.compare.fastest_ranges import find_fastest_ranges
 from simdist.results.compare.interpolation import bound_seconds_below, interpolate_seconds
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.figures.comparison import FIGURE_BUILDERS
@@ -45,6 +46,16 @@ def test_the_conclusion_has_one_line_per_range(three):
         "24 Mbit/s to 720 Mbit/s Dion",
         "720 Mbit/s to 10 Gbit/s AdamW",
     ]
+
+
+@pytest.mark.parametrize(("lead", "winners"), [(0.004, ["Muon", "AdamW"]), (0.006, ["Muon", "Dion", "AdamW"])])
+def test_a_tie_just_at_a_crossover_is_no_range(lead, winners):
+    """All three take about 2 s at 104.5 Mbit/s."""
+    lines = {"Muon": (2.0, 0.0), "Dion": (1.5 - 2 * lead, 0.5), "AdamW": (1.0, 1.0)}
+    curves = {label: {rate: fixed + sent * 1.045e8 / rate for rate in RATES} for label, (fixed, sent) in lines.items()}
+    ranges = find_fastest_ranges(curves, {})
+    assert [one.labels[0] for one in ranges] == winners
+    assert ranges[0].high == pytest.approx(1.045e8 / (1 + 4 * lead * ("Dion" in winners)))
 
 
 def test_text_chart_map_and_json_agree_on_one_site(three):
