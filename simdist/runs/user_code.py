@@ -160,7 +160,7 @@ def _explain_instability(reference: Reference, before: str | None, now: str | No
     # The source of a file is compared too, so these differ only if importing it is not repeatable.
     repeatable = {CODE, VALUE} if _find_module(reference) is sys.modules[MAIN] else {CODE}
     if reference.source != MAIN and not repeatable.issuperset(kinds & set(KINDS)):
-        return "each import can compute it anew"
+        return "each import can compute a different value"
     return ""
 
 
