@@ -15,7 +15,7 @@ from simdist.results.reporting.html_report import build_report_data
 from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.runs.launch import driver
 from simdist.runs.retime.comparison import build_comparison
-from simdist.runs.retime.inputs import read_repeated_steps, read_timing_config
+from simdist.runs.retime.inputs import read_timing_config
 from simdist.runs.retime.required_bandwidth import tabulate_utilization
 from simdist.runs.retime.run_bottleneck import find_run_bottleneck
 from simdist.scenario.overrides import override
@@ -87,6 +87,15 @@ def test_plans_and_trained_runs_agree_with_retiming(changes, ask, call):
     assert row.limiting_settings == find_stored("run", {"network.bandwidth": 1e15}).cause
 
 
+def test_contention_on_faster_links_is_not_counted_as_latency(ask):
+    # Without limits on its links, this plan's step is slower, because the collectives take more of the GPU.
+    plans = ask("plan", "gpt2-124m", "--sites=2", "--link=100Gbit/s,1ms", "--set=workload.batch=32")["plans"]
+    [bottleneck] = (plan["bottleneck"] for plan in plans.values())
+    shares = bottleneck["shares"]
+    assert bottleneck["limit"] == "bandwidth"
+    assert shares["compute"] + shares["bandwidth"] + shares["latency"] == pytest.approx(1, abs=0.01)
+
+
 @pytest.mark.slow
 def test_imported_losses_agree_with_retiming(ask):
     Path("scenario.yaml").write_text(dump_yaml(SCENARIO | {"schedule": {"name": "diloco", "every": 5}}))
@@ -95,10 +104,7 @@ def test_imported_losses_agree_with_retiming(ask):
     [retimed] = retime(ask, "run", "network.bandwidth=5Mbit/s")
     assert drop_traffic(retimed) == drop_traffic(planned["bottleneck"])
     assert retimed["bytes_per_step"] == pytest.approx(planned["bottleneck_bytes_per_step"])
-    [run] = find_runs([Path("run")])
-    settings = read_timing_config(run.path)
-    steps = read_repeated_steps(run.path, settings, run.summary)
-    assert find_run_bottleneck(run.path, settings, steps).to_dict() == retimed
+    assert find_run_bottleneck(Path("run"), read_timing_config(Path("run"))).to_dict() == retimed
 
 
 def start_ranks(spec, stdout=None):

@@ -97,7 +97,7 @@ class Bottleneck:
         return self._name(self.limit)
 
     def describe(self, where: str = "") -> str:
-        """Return the sentences on the limit and on a large latency, with their shares of the step.
+        """Return the sentences on the limit, a large latency and a larger compute time, with their shares.
 
         Args:
             where: words that follow "Bottleneck", such as ``at 1Gbit/s``.
@@ -110,6 +110,9 @@ class Bottleneck:
         if self.latency is not None:
             share = f"L{self._name('latency')[1:]} takes {self.shares['latency']:.0%}: "
             sentences.append(f"{share * (self.limit != 'latency')}{self.latency.describe_transfers()}.")
+        # A step is compute-bound only with very little exposed communication, so compute can exceed the limit.
+        if self.shares.get("compute", 0.0) > self.shares[self.limit]:
+            sentences.append(f"Compute takes {self.shares['compute']:.0%}.")
         return " ".join(sentences)
 
     def to_dict(self) -> dict[str, Any]:

@@ -216,7 +216,7 @@ class _Search:
         if self._exposed - sum(savings.values()) > _SAMPLE_TOLERANCE * self._exposed and self._has_windows:
             self._add_throughput_limit("window", lifted)
         if self._exposed - sum(savings.values()) > negligible:
-            unlimited = self._save(self._all_links, has_windows=False)
+            unlimited = max(self._save(self._all_links, has_windows=False), self._lift(*lifted))
             if self._exposed - unlimited - savings.get("latency", 0.0) > negligible:
                 savings["waiting"] = self._exposed - self._lift_everything()
                 # This includes the fixed cost that a library such as NCCL has for each collective.
@@ -278,7 +278,8 @@ class _Search:
         steps = self._sample_steps
         weights = self._weights[:steps]
         ends = self._finder.list_step_ends(self._conditions, topology, steps, routes, rates)
-        return float(1 - weights @ np.diff(ends, prepend=0.0) / (weights @ self._seconds[:steps]))
+        # Faster transfers can make a step slower, for example by contention. That time is no other limit's share.
+        return max(0.0, float(1 - weights @ np.diff(ends, prepend=0.0) / (weights @ self._seconds[:steps])))
 
     @cached_property
     def _sample_steps(self) -> int:

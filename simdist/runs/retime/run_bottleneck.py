@@ -9,19 +9,15 @@ from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.runs.replay.core import open_recording
 from simdist.runs.retime.inputs import read_recording, reject_time_overflow
-from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.timing_config import HasTimingConfig
 
 
-def find_run_bottleneck(run: Path, settings: HasTimingConfig, steps: RepeatedSteps | None = None) -> Bottleneck:
+def find_run_bottleneck(run: Path, settings: HasTimingConfig) -> Bottleneck:
     """Return what limits the step time of a run folder, on its last mesh, under the given timing settings.
-
-    Args:
-        steps: the run's :func:`simdist.runs.retime.inputs.read_repeated_steps`, if they have been read.
 
     Raises:
         InputError: if the folder is damaged, or the settings do not suit its recording.
     """
     with reject_time_overflow(run):
-        recording = steps.recording if steps else open_recording(read_recording(run, settings))
+        recording = open_recording(read_recording(run, settings))
         return BottleneckFinder(recording, read_json(run / "summary.json", Summary)).find(settings)

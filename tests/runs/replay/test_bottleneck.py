@@ -67,6 +67,7 @@ def replays(monkeypatch):
         (0.1, 9e8, "bandwidth", True),
         (0.1, 11e8, "latency", True),
         (0.1, 1e12, "latency", True),
+        (2.0, 11e8, "latency", True),
         (20.0, 1e9, "compute", True),
         (200.0, 1e9, "compute", False),
     ],
@@ -83,6 +84,7 @@ def test_many_small_collectives_have_the_shares_of_the_closed_form(is_lockstep, 
     expected = {"compute": computing / seconds, "bandwidth": transfer / seconds, "latency": latency / seconds}
     assert found.shares == pytest.approx({name: expected.get(name, 0) for name in found.shares}, abs=1e-4)
     assert f"{expected[limit]:.0%} of the step" in found.describe()
+    assert (f"Compute takes {expected['compute']:.0%}" in found.describe()) == (computing == 2.0)
     if not names_latency:
         assert found.latency is None
         assert "atency" not in found.describe() + found.label
