@@ -901,6 +901,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     "simdist.results.reporting.html_report": {
         "data": "build_report_data",
         "folder_for": "choose_report_folder",
+        "report": "simdist.compat.reports:report",
         "shortened": "shorten_table",
         "tables": "build_tables",
     },

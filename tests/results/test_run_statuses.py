@@ -12,10 +12,10 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
+from simdist import report
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import smooth
 from simdist.results.reporting import html_report as reports
-from simdist.results.reporting.html_report import report
 from simdist.results.summary_tables.comparison import winners_table
 
 #: how a run ended -> what is written for it, and its losses from the last row backwards (as they are where none)

@@ -71,7 +71,6 @@ __all__ = [
     "build_tables",
     "choose_report_folder",
     "compare",
-    "report",
     "write_figures",
     "write_report",
 ]
@@ -88,21 +87,6 @@ _LEAD_FIGURES = (
 _MAX_SETTING_COLUMNS = 6
 _FIGURE_SUFFIXES = ("png", "svg", "pdf")
 _GENERATOR_TAG = '<meta name="generator" content="simdist report">'
-
-
-def report(
-    paths: Sequence[Path], out: Path | None = None, target: float | str | None = None, by: Sequence[str] | None = None
-) -> Path:
-    """Compare the runs at or below ``paths``, write the HTML report and return its path.
-
-    Args:
-        out: the output folder; see :func:`choose_report_folder` for the default.
-        target, by: see :func:`simdist.results.compare.comparison.compare`.
-
-    Raises:
-        InputError: if a path has no runs, or the report would overwrite a file that simdist did not write.
-    """
-    return write_report(compare(paths, target, by), choose_report_folder(paths, out))
 
 
 def write_report(

@@ -12,12 +12,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from simdist import report
 from simdist.commands.report_command import report_command
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.loss_metrics import choose_loss_kind, choose_target, final_loss
 from simdist.results.compare.warnings import list_warnings
 from simdist.results.io.run_reader import find_runs, find_unfinished
-from simdist.results.reporting.html_report import build_report_data, report
+from simdist.results.reporting.html_report import build_report_data
 from simdist.results.summary_tables.runs import run_table
 from tests.runs.resumed_runs import report_quickly
 

@@ -8,9 +8,9 @@ import numpy as np
 import pyarrow.parquet
 import pytest
 
+from simdist import report
 from simdist.errors import InputError
 from simdist.results.io.run_reader import find_runs, find_unfinished
-from simdist.results.reporting.html_report import report
 
 
 def test_a_run_reads_back_with_nan_where_validation_was_not_measured(write_run) -> None:

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from simdist import report
 from simdist.commands.report_command import report_command
 from simdist.errors import InputError
 from simdist.results.reporting import html_report as reports
-from simdist.results.reporting.html_report import build_tables, compare, report
+from simdist.results.reporting.html_report import build_tables, compare
 
 RATES = (1e7, 1e9)
 SCRIPT = Path(__file__).parents[3] / "analysis" / "bandwidth_vs_convergence.py"
@@ -33,6 +34,13 @@ def test_page_embeds_every_figure_and_loads_nothing(write_run, tmp_path: Path) -
     assert {path.suffix for path in (page.parent / "figures").iterdir()} == {".png", ".svg", ".pdf", ".md"}
     for words in ("Dion", "validation loss", "Limits of simulated time", " network.bandwidth=10Mbit/s,1Gbit/s"):
         assert words in text
+
+
+def test_the_former_report_function_writes_the_same_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("simdist.api.loading.report", lambda *arguments, **options: (arguments, options))
+    with pytest.warns(DeprecationWarning, match="report"):
+        former = reports.report
+    assert former(["runs"], "out", 2.5, ["seed"]) == ((["runs"], "out"), {"target": 2.5, "by": ["seed"]})
 
 
 @pytest.fixture
