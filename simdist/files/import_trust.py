@@ -30,6 +30,10 @@ from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for, list_entry_points
 
 
+class UntrustedCodeError(InputError):
+    """A saved scenario references code that runs only with ``--trust``."""
+
+
 @dataclass(frozen=True)
 class ImportPolicy:
     """An import policy for code that a saved scenario references.
@@ -153,7 +157,7 @@ def block_bundled_imports(source: str | Path, asked: Any = (), trusted: bool = F
         trusted: whether to allow all imports.
 
     Raises:
-        InputError: if any import was blocked; the message lists all of them.
+        UntrustedCodeError: if any import was blocked; the message lists all of them.
     """
     file = Path(source)
     if trusted or not (file.is_dir() or file.suffix.lower() in (".yaml", ".yml")):
@@ -167,7 +171,7 @@ def block_bundled_imports(source: str | Path, asked: Any = (), trusted: bool = F
         if not gate.blocked:
             raise
         blocked = "\n".join(f"  {path}" for path in gate.blocked)
-        raise InputError(
+        raise UntrustedCodeError(
             f"got {str(source)!r}, which references code in its own folder or functions of installed packages, or a "
             f"script outside the working directory. This code would run:\n{blocked}\nexpected --trust: review the "
             "code, and add the flag if you trust it"

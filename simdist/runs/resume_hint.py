@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_command
-from simdist.files.import_trust import block_bundled_imports
+from simdist.files.import_trust import UntrustedCodeError, block_bundled_imports
 from simdist.named_config import to_plain_data
 from simdist.registry import collect_notebook_definitions
 from simdist.scenario import KINDS, Scenario
@@ -58,5 +58,5 @@ def _needs_trust(folder: Path, scenario: Scenario) -> bool:
             warnings.simplefilter("ignore")  # the first validation issued them
             Scenario.from_dict(scenario.to_dict())
     except InputError as error:
-        return "--trust" in str(error)
+        return isinstance(error, UntrustedCodeError)
     return False
