@@ -10,6 +10,7 @@ from typing import Any
 
 from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
+from simdist.machine.gc_control import disable_full_gc
 from simdist.named_config import to_plain_data
 from simdist.results.compare.assumptions import (
     format_changes,
@@ -34,6 +35,7 @@ from simdist.scenario.timing_config import Conditions
 MAX_REQUESTED_ALTERNATIVES = 6
 
 
+@disable_full_gc()
 def build_comparison(
     paths: Sequence[Path],
     target: float | str | None = None,
@@ -59,17 +61,18 @@ def build_comparison(
         runs = find_runs(paths)
         simulator = RunSimulator()
 
-        def decide(folders: Sequence[Path]) -> Comparison:
+        def compare_retimings(folders: Sequence[Path]) -> Comparison:
             comparison = compare_alike(runs, target, by, folders, simulator)
             return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
-        comparison = add_folder_context(decide(first), paths)
+        comparison = add_folder_context(compare_retimings(first), paths)
         if not explained:
             return comparison
         if count_choices(comparison) < 2:
             return add_bottlenecks(comparison)
-        asked = [_describe_requested(comparison, decide(folders)) for folders in others[:MAX_REQUESTED_ALTERNATIVES]]
+        tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
+        asked = [_describe_requested(comparison, other) for other in tested]
         if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
             obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
             asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))

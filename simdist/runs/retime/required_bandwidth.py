@@ -16,6 +16,7 @@ from simdist.communication.descriptors import StepOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
+from simdist.machine.gc_control import disable_full_gc
 from simdist.results.compare.comparison import Comparison
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.repetition import get_repetition
@@ -62,6 +63,7 @@ def tabulate_method_utilization(comparison: Comparison, changes: Mapping[str, An
     return tabulate_utilization(runs, changes)
 
 
+@disable_full_gc()
 def tabulate_utilization(runs: Sequence[Run], changes: Mapping[str, Any] | None = None) -> UtilizationTable:
     """Return step time and compute utilization as a function of bandwidth for each finished run.
 
