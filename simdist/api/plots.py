@@ -31,17 +31,17 @@ class Plots:
     Args:
         runs: the labeled run records.
         folders: the folders of the original training runs, which also contain their retimings.
-        decide: returns a report's comparison of the runs at a target. Defaults to that of ``folders``.
+        compare_at: returns a report's comparison of the runs at a target. Defaults to that of ``folders``.
     """
 
     def __init__(
         self,
         runs: Sequence[Run],
         folders: Sequence[Path],
-        decide: Callable[[float | str | None], Comparison] | None = None,
+        compare_at: Callable[[float | str | None], Comparison] | None = None,
     ) -> None:
         self._runs = runs
-        self._decide = decide or partial(build_comparison, folders)
+        self._compare_at = compare_at or partial(build_comparison, folders)
 
     @cached_property
     def comparison(self) -> Comparison:
@@ -117,7 +117,7 @@ class Plots:
         Args:
             target: the loss to reach. Defaults to the target of a report.
         """
-        return self._draw("time_vs_bandwidth", ax, self._decide(target))
+        return self._draw("time_vs_bandwidth", ax, self._compare_at(target))
 
     def speedup_vs_bandwidth(self, ax: Axes | None = None, *, target: float | str | None = None) -> Axes:
         """Plot each method's speedup over the first, in time to a target loss, at each retimed bandwidth.
@@ -125,11 +125,11 @@ class Plots:
         Args:
             target: the loss to reach. Defaults to the target of a report.
         """
-        return self._draw("speedup_vs_bandwidth", ax, self._decide(target))
+        return self._draw("speedup_vs_bandwidth", ax, self._compare_at(target))
 
     def best_method(self, ax: Axes | None = None) -> Axes:
         """Plot the fastest method, or one site alone, for each target loss and bandwidth."""
-        return self._draw("best_method", ax, self._decide(None))
+        return self._draw("best_method", ax, self._compare_at(None))
 
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
         # matplotlib is slow to import

@@ -51,7 +51,8 @@ class Run:
         parameters: the final parameters, if they are still in memory. Otherwise they are loaded from the folder.
         trained: the folder of the original training run. Defaults to this run's folder.
         asked: whether this process started the run, in which case the user code that it refers to is trusted.
-        retime: the timing keys and values at which that call retimed the run. Plots and reports prefer them.
+        retime: the timing keys and values at which the run was retimed when it was trained. Reports and the plots
+            against bandwidth use these retimings.
     """
 
     def __init__(
@@ -265,9 +266,9 @@ class Study(Sequence[Run]):
         Args:
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
         """
-        return tabulate_fastest(self._decide(target))
+        return tabulate_fastest(self._compare_at(target))
 
-    def _decide(self, target: float | str | None) -> Comparison:
+    def _compare_at(self, target: float | str | None) -> Comparison:
         return build_comparison(self.folders, target, **describe_request(self))
 
     @property
@@ -279,7 +280,7 @@ class Study(Sequence[Run]):
     def plot(self) -> Plots:
         """Plotting methods for the figures of a report."""
         records = [replace(run.record, label=mark["run"]) for run, mark in zip(self, self._identifiers, strict=True)]
-        return Plots(records, self.folders, self._decide)
+        return Plots(records, self.folders, self._compare_at)
 
     def retime(self, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
         """Simulate the timing of all runs under other networks, without training. See :func:`simdist.retime`."""

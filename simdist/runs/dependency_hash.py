@@ -36,7 +36,10 @@ from simdist.workloads.rng import global_generators
 from simdist.workloads.user_objects.object_graph import get_attributes, has_type
 
 #: The kinds of hash. ``state`` contains tensors, arrays or objects of libraries; ``value`` is plain data.
-STATE, CODE, VALUE = KINDS = ("state", "code", "value")
+STATE = "state"
+CODE = "code"
+VALUE = "value"
+KINDS = (STATE, CODE, VALUE)
 
 _SCALARS = frozenset({type(None), type(...), bool, int, float, complex, str, bytes})
 _PRINTABLE = (PurePath, range, enum.Enum, itertools.count, torch.dtype, torch.device)

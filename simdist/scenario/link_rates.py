@@ -30,6 +30,7 @@ _TIME_MARKERS = (typing.get_args(Seconds)[1],)
 _TIME_TOLERANCE = 5e-4
 #: A window size in bytes that never limits throughput.
 UNLIMITED_WINDOW = 2**60
+#: The most sites that a description of links lists.
 _MAX_SITES = 6
 #: Plausibility limits: minimum rate in bit/s and maximum latency in seconds (a geostationary link takes 0.25 s).
 _MIN_RATE, _MAX_LATENCY = 1e3, 1.0

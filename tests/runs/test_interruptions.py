@@ -312,7 +312,8 @@ from simdist.runs import driver
 from tests.runs.test_interruptions import make_scenario
 
 def before(owner, name, nth):
-    original, calls = getattr(owner, name), []
+    original = getattr(owner, name)
+    calls = []
     def wrapped(*args, **kwargs):
         calls.append(None)
         if len(calls) == nth:

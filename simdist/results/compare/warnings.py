@@ -217,7 +217,7 @@ def _list_compute_caveats(runs: Sequence[Run]) -> list[str]:
         return []
     low, high = max(ranges, key=lambda factors: factors.high / factors.low).crossover
     factors = f"{low:.1f} to {high:.1f} times"
-    return [f"GPU time is estimated, so the fastest method may change at {factors} the bandwidths shown."]
+    return [f"GPU time is estimated and real links may be slower, so crossovers may be at {factors} those shown."]
 
 
 def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:

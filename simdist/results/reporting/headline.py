@@ -139,7 +139,8 @@ def _describe_misses(comparison: Comparison) -> list[str]:
 
 def state_winner(comparison: Comparison, at: int) -> tuple[str, str]:
     """Return who reaches the target first on ``comparison.timed_networks[at]``, and the rest of the statement."""
-    leaders, verdict = find_leaders(comparison, at), comparison.time_ranking.at(at)
+    leaders = find_leaders(comparison, at)
+    verdict = comparison.time_ranking.at(at)
     if not leaders or verdict is None:
         return "No method", f"reaches the target{' with every seed' if comparison.seeds > 1 else ''}."
     who, best = _name_methods(comparison, leaders, True), min(comparison.mean_log_times[one][at] for one in leaders)
