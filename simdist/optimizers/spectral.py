@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 from abc import ABC
-from typing import Any, ClassVar, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
-from pydantic import model_validator
+from pydantic import SerializeAsAny, ValidatorFunctionWrapHandler, WrapValidator, model_validator
 
 from simdist.optimizers.adamw import AdamW
 from simdist.optimizers.base import Rule
+from simdist.optimizers.sgd import SGD
+from simdist.settings import Coerced
 
 Scale = Literal["none", "spectral", "spectral_clipped", "rms", "dmin_dmax", "rank_comp"]
 
@@ -33,6 +36,20 @@ def update_scale(scale: Scale, m: int, n: int, low_rank: int) -> float:
     return factors[scale]
 
 
+def _selects_sgd(value: Any) -> bool:
+    return isinstance(value, Mapping) and value.get("name") == SGD.model_fields["name"].default
+
+
+def _accept_sgd(value: Any, validate_adamw: ValidatorFunctionWrapHandler) -> Any:
+    if isinstance(value, SGD) or _selects_sgd(value):
+        return SGD.model_validate(value)
+    return validate_adamw(value)
+
+
+#: AdamW, whose keys the reference lists, or SGD.
+AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_accept_sgd)]
+
+
 class SpectralOptimizer(Rule, ABC):
     """Base class for optimizers that update each hidden matrix as a whole and use AdamW for other parameters.
 
@@ -40,11 +57,12 @@ class SpectralOptimizer(Rule, ABC):
         scale: factor on the learning rate for an m x n matrix: ``none`` is 1, ``spectral`` is sqrt(m/n),
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
             max(m, n)), ``rank_comp`` is sqrt(min(m, n) / rank).
-        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate.
+        auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
+            instead, so that an outer optimizer can keep Nesterov momentum for them.
     """
 
     scale: Scale
-    auxiliary: AdamW = AdamW(lr=1e-3)
+    auxiliary: AuxiliarySetting = AdamW(lr=1e-3)
 
     by_matrix: ClassVar[bool] = True
 
@@ -53,6 +71,8 @@ class SpectralOptimizer(Rule, ABC):
     def _fill_auxiliary_defaults(cls, given: Any) -> Any:
         """Complete a partial ``auxiliary`` mapping from this class's defaults, which can differ from AdamW's."""
         if isinstance(given, dict) and isinstance(given.get("auxiliary"), dict):
+            if _selects_sgd(given["auxiliary"]):
+                return given
             given = {**given, "auxiliary": {**cls.model_fields["auxiliary"].default.model_dump(), **given["auxiliary"]}}
         return given
 

@@ -81,22 +81,31 @@ class Outer:
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
         return state._replace(memories=memories), mean
 
-    async def update(self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0) -> OuterLoopState:
-        """Step the outer optimizer with ``mean`` as the gradient and its learning rate times ``scale``."""
+    async def update(
+        self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0, matrix_scale: float = 1.0
+    ) -> OuterLoopState:
+        """Step the outer optimizer with ``mean`` as the gradient and its learning rate times ``scale``.
+
+        Args:
+            matrix_scale: A further factor on the learning rate of a matrix optimizer, but not of its auxiliary one.
+        """
         assignments = self.layout.assignments
         grads = self.layout.stack(mean)
         states = await prepare_updates(assignments, state.anchor, grads, state.outer, worker)
+        rates = [scale * a.rule.lr * (matrix_scale if a.rule.by_matrix else 1.0) for a in assignments]
         updates = [
-            apply_update(a, x, grad, rule, scale * a.rule.lr, a.worker(worker).labelled("optimizer", a.stack.title))
-            for a, x, grad, rule in zip(assignments, state.anchor, grads, states, strict=True)
+            apply_update(a, x, grad, rule, lr, a.worker(worker).labelled("optimizer", a.stack.title))
+            for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
         results = await together(*updates)
         return state._replace(anchor=[x for x, _ in results], outer=[rule for _, rule in results])
 
     @uniform
-    async def apply(self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0) -> OuterLoopState:
+    async def apply(
+        self, worker: Worker, state: OuterLoopState, mean: Values, scale: float = 1.0, matrix_scale: float = 1.0
+    ) -> OuterLoopState:
         """Call :meth:`update`, and reset the replica's parameters to the new anchor."""
-        state = await self.update(worker, state, mean, scale)
+        state = await self.update(worker, state, mean, scale, matrix_scale)
         shards = {**self.replica.layout.unstack(state.trained.params), **self.layout.unstack(state.anchor)}
         return state._replace(trained=state.trained._replace(params=self.replica.layout.stack(shards)))
 

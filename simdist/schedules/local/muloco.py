@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from statistics import fmean
+from typing import ClassVar
+
 from pydantic import Field
 
 from simdist.aggregation.aggregation import CompressionSetting
@@ -34,13 +37,31 @@ class MuLoCo(CompressedDiLoCo):
         outer: The outer optimizer, as for ``diloco``.
         compression: The compression of the outer gradient, or null for none. Settings given without a ``name``, such as
             ``codec`` and ``decay``, apply to the default, ``error_feedback``.
+        outer_decay: Whether an outer matrix optimizer, such as ``orth_dion``, follows ``lr_schedule`` too, by its mean
+            factor in each round. Unlike SGD's, its orthonormal step does not shrink with the inner steps.
     """
 
     name: str = "muloco"
     every: PositiveInt = 30
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(lr=0.8, momentum=0.9, nesterov=True))
     compression: CompressionSetting = Field(default_factory=lambda: ErrorFeedback(codec="minmax(bits=2)", decay=0.9))
+    outer_decay: bool = False
+
+    saved_if_changed: ClassVar[frozenset[str]] = CompressedDiLoCo.saved_if_changed | {"outer_decay"}
+
+    def compute_matrix_scale(self, job: Job, step: int) -> float:
+        if not self.outer_decay:
+            return 1.0
+        return fmean(job.lr_schedule.at(done, job.steps, 1.0) for done in range(step - self.every, step))
 
     def review(self, job: Job) -> list[str]:
-        note = f"optimizer.name: the published {self.name} uses muon; with {job.rule.name} it is a different method"
-        return super().review(job) + ([] if isinstance(job.rule, Muon) else [note])
+        notes = super().review(job)
+        if not isinstance(job.rule, Muon):
+            name = job.rule.name
+            notes = [
+                *notes,
+                f"optimizer.name: the published {self.name} uses muon; with {name} it is a different method",
+            ]
+        if self.outer_decay and not self.outer.by_matrix:
+            notes = [*notes, f"schedule.outer_decay: has no effect because {self.outer.name} is no matrix optimizer"]
+        return notes

@@ -35,6 +35,10 @@ class OuterLoopSchedule(Periodic, ElasticSchedule):
         """The optimizer that updates the anchor. The default averages the replicas."""
         return SGD(lr=1.0)
 
+    def compute_matrix_scale(self, job: Job, step: int) -> float:
+        """Return the factor on the learning rate of an outer matrix optimizer, in the round that ends with ``step``."""
+        return 1.0
+
     def averages(self, axis: str, job: Job) -> Job:
         return replace(job, rule=self.outer_optimizer) if axis == "replicas" else super().averages(axis, job)
 
@@ -86,7 +90,7 @@ class OuterLoopProgram(LocalProgram):
         if not self.ends_round(step):
             return state
         state, change = await self.outer.mean(worker, state, step)
-        return await self.outer.apply(worker, state, change)
+        return await self.outer.apply(worker, state, change, 1.0, self.settings.compute_matrix_scale(self.job, step))
 
     async def gather_model(self, worker: Worker, state: OuterLoopState) -> dict[str, Tensor]:
         return await self.outer.parameters(worker, state)
