@@ -27,14 +27,17 @@ class CoordinatewiseAggregator(RobustAggregator):
 
     async def _aggregate_tensor(self, x: Tensor, link: ReductionContext) -> Tensor:
         flat, members = link.flat(x), link.axis.size
-        slices = flat if link.scatter else cut(flat, members)
-        arrived = await link.axis.all_to_all(slices, split_dim=-2, concat_dim=-2)
+        if link.axis.one_hop:
+            arrived = await link.axis.all_gather(flat.unsqueeze(-2), -2)
+        else:
+            slices = flat if link.scatter else cut(flat, members)
+            arrived = await link.axis.all_to_all(slices, split_dim=-2, concat_dim=-2)
         # Sorting the n values of each coordinate takes n log n comparisons and reads each value once.
         steps = (members - 1).bit_length()
         await link.compute(self.name, float(arrived.shape[-1] * members * steps), link.numel * x.dtype.itemsize, 1)
         # Sorting moves infinities to the ends and treats NaN as the largest value.
         reduced = self.middle(arrived.sort(-2).values)
-        if link.scatter:
+        if link.scatter or link.axis.one_hop:
             return link.shaped(reduced)
         whole = await link.axis.all_gather(reduced.unsqueeze(-2), -2, part="agreed")
         return link.shaped(uncut(whole, flat.shape[-1]))

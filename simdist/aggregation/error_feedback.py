@@ -83,7 +83,7 @@ class ErrorFeedback(Compression):
         p = (momentum if self.momentum else new) + self.decay * memory.error
         # Five passes: read gradient and residual, write their sum, read it again, write the new residual. The momentum
         # and the owner's slice residual add their own reads and writes.
-        owner_passes = 4.0 / link.axis.size if memory.sum_error.shape[-1] else 0.0
+        owner_passes = 4.0 / link.axis.size if memory.sum_error.shape[-1] and not link.axis.one_hop else 0.0
         await link.passes(
             self.name, x, 5.0 + (2.0 if self.momentum else 0.0) + owner_passes, 2 + 2 * bool(owner_passes)
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -62,15 +63,21 @@ class MajorityVote(Compression):
         flat, members = link.flat(momentum), link.axis.size
         # Three passes: read the gradient and momentum, write the momentum.
         await link.passes(self.name, x, 3.0, 1)
-        slices = flat if link.scatter else cut(flat, members)
-        length, signs = slices.shape[-1], pack(slices < 0, 1)
+        counts_all = link.axis.one_hop
+        slices = flat if link.scatter else cut(flat, 1 if counts_all else members)
+        length = slices.shape[-1]
+        signs = pack(slices < 0, 1)
         sent = Messages(length, x.dtype, signs.shape[-1], count=members)
         # Counting is fused with unpacking, so the unpacked signs are never written.
-        axis = encoded(link.axis, "1 bit", sign_packing_cost(sent), sign_unpacking_cost(sent, written=0))
-        arrived = await axis.all_to_all(signs, split_dim=-2, concat_dim=-2, wire="packed")
+        packing = sign_packing_cost(replace(sent, count=slices.shape[-2]))
+        axis = encoded(link.axis, "1 bit", packing, sign_unpacking_cost(sent, written=0))
+        if counts_all:
+            arrived = await axis.all_gather(signs, -2, wire="packed")
+        else:
+            arrived = await axis.all_to_all(signs, split_dim=-2, concat_dim=-2, wire="packed")
         negative_votes = total(unpack(arrived, 1, length).long())
         negative = 2 * negative_votes > members
-        if not link.scatter:
+        if not (link.scatter or counts_all):
             return_axis = encoded(link.axis, "1 bit", decode=sign_unpacking_cost(sent, written=x.dtype.itemsize))
             votes = await return_axis.all_gather(pack(negative, 1).unsqueeze(-2), -2, part="votes", wire="packed")
             negative = uncut(unpack(votes, 1, length), flat.shape[-1]) > 0

@@ -11,7 +11,16 @@ from torch import Tensor
 from simdist.codecs import Codec, Messages, decoding, encoding
 from simdist.communication.descriptors import ComputeOp, SendOp
 from simdist.compute_types import CodingCost
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter, Send
+from simdist.program.requests import (
+    AllGather,
+    AllToAll,
+    Broadcast,
+    Collective,
+    Reduce,
+    ReduceScatter,
+    Send,
+    takes_one_hop,
+)
 
 
 @dataclass(frozen=True)
@@ -50,10 +59,10 @@ def phase_costs(
         return [(encoding(codec, full), decoding(codec, replace(full, dtype=passes or sent.dtype, count=count)))]
     if isinstance(request, AllToAll):
         return [(encoding(codec, slices), decoding(codec, slices))]
+    if isinstance(request, Reduce) and (codec.reduction == "gather" or takes_one_hop(request.axis, request.label)):
+        return [(encoding(codec, full), decoding(codec, replace(full, count=count, summed=True)))]
     if isinstance(request, Broadcast) or (codec.reduction == "sum" and isinstance(request, Reduce)):
         return [(encoding(codec, full), decoding(codec, full))]
-    if codec.reduction == "gather" and isinstance(request, Reduce):
-        return [(encoding(codec, full), decoding(codec, replace(full, count=count, summed=True)))]
     source_dtype = passes or sent.dtype if isinstance(request, ReduceScatter) else sent.dtype
     if codec.reduction == "sum":
         return [(encoding(codec, replace(full, dtype=source_dtype)), decoding(codec, one_slice))]

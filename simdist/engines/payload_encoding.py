@@ -20,7 +20,7 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.codec_costs import PayloadSize, coding_op, phase_costs
 from simdist.engines.collective_ops import chunk_length
 from simdist.program.random import stream
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
+from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter, takes_one_hop
 
 COLLECTIVE_NAMES: dict[type, str] = {
     Reduce: "all_reduce",
@@ -97,9 +97,16 @@ class RequestCodec:
             shared = GroupRanks([0], lead)
             flat = x.flatten(lead) if x.ndim > lead else x.unsqueeze(-1)
             return self.codec.returned(flat, lambda: self._noise(shared)).reshape(x.shape)
+        if self.takes_one_hop:
+            return x
         rows = self.slices(x, lead)
         owners = GroupRanks(range(rows.shape[lead]), lead + 1, lead)
         return self._reassemble(self.codec.round_trip(rows, lambda: self._noise(owners, "/sum")), x.shape, lead)
+
+    @property
+    def takes_one_hop(self) -> bool:
+        """Whether this is an all-reduce in which two ranks exchange their whole payloads."""
+        return isinstance(self.request, Reduce) and takes_one_hop(self.request.axis, self.request.label)
 
     @property
     def is_elementwise_deterministic(self) -> bool:
@@ -213,6 +220,8 @@ class RequestCodec:
         """The names of the consecutive collectives that implement the request."""
         if self.codec is None:
             return ()
+        if self.takes_one_hop:
+            return ("all_gather",)
         reduction = self.codec.reduction
         if reduction != "sum" and isinstance(self.request, ReduceScatter):
             return ("all_to_all",)

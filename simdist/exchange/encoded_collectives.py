@@ -9,6 +9,8 @@ Bytes sent per worker, for n ranks (``members`` in shapes), s bytes per encoded 
 - :func:`exact_mean`: whichever of these fits the codec's reduction, without rounding the sum;
 - :func:`two_shot`: all-to-all, then an all-gather of the slice means in the same codec, ``2 ring(n) s``.
 
+Two replicas with ``mesh.one_hop`` all-gather their payloads in place of the last three, which sends ``s``.
+
 All except :func:`returned` also return this worker's own message after encoding and decoding, which error feedback
 needs. For codecs whose size depends on the data, see :mod:`simdist.exchange.variable_length`.
 """
@@ -124,6 +126,13 @@ async def summed(codec: Codec, x: Tensor, channel: Channel, exact: bool = False)
             else:
                 parts.append(await axis.mean(tensor, wire="packed"))
             continue
+        if channel.axis.one_hop and not channel.scatter:
+            sum_cost = adding(members, count, sum_dtype, tensor.dtype)
+            receive_cost = sum_cost if decode is None or codec.pointwise else sum_cost + decode
+            axis = encoded(channel.axis, codec.label, encode, receive_cost)
+            mean = average((await axis.all_gather(tensor.unsqueeze(-2), -2, wire="packed")).to(sum_dtype))
+            parts.append(mean if exact else mean.to(tensor.dtype))
+            continue
         slices = tensor if channel.scatter else cut(tensor, members)
         # The dtype cast is fused with the sum; any other decoding happens at the end.
         remaining_decode = None if codec.pointwise else decode
@@ -165,7 +174,7 @@ async def exact_mean(codec: Codec, x: Tensor, channel: Channel) -> tuple[Tensor,
     if channel.scatter:
         messages, own = await dealt(codec, x, channel)
         return average(messages), own
-    if codec.reduction == "gather":
+    if codec.reduction == "gather" or channel.axis.one_hop:
         messages, own = await gathered(codec, x, channel)
         return average(messages), own
     length = x.shape[-1]
@@ -186,6 +195,9 @@ async def two_shot(codec: Codec, x: Tensor, error: Tensor, channel: Channel) -> 
     Returns:
         The decoded mean and this worker's own decoded message, both ``[..., length]``, and the new residual.
     """
+    if channel.axis.one_hop:
+        messages, own = await gathered(codec, x, channel)
+        return average(messages), own, error
     length = x.shape[-1]
     messages, own = await dealt(codec, cut(x, channel.axis.size), channel, whole=True)
     mean = clean_slice(average(messages), length, channel) + error

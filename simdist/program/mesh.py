@@ -18,7 +18,7 @@ from simdist.compute_types import GradientReadiness
 from simdist.errors import ProgramError
 from simdist.program.mesh_shape import MeshShape as MeshShape
 from simdist.program.mesh_shape import parse_axis as parse_axis
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter
+from simdist.program.requests import AllGather, AllToAll, Broadcast, Reduce, ReduceScatter, takes_one_hop
 from simdist.program.suspend import issue_request
 from simdist.program.transfer_labels import DIAGNOSTIC, Label, Wire, cached_label
 
@@ -51,6 +51,11 @@ class Axis:
         """Return the axis of a single worker with group rank ``index``."""
         return cls(name, size, index, partial(_take_chunk, index, size), label)
 
+    @property
+    def one_hop(self) -> bool:
+        """Whether both ranks should receive each other's whole payload, instead of returning parts of the mean."""
+        return takes_one_hop(self, self.label)
+
     def _label(self, part: str, wire: Wire | None) -> Label:
         default = self.label
         if not part and wire in (None, default.wire):
@@ -64,6 +69,7 @@ class Axis:
             default.encode,
             default.decode,
             default.method,
+            default.one_hop,
         )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:

@@ -80,7 +80,7 @@ class Program(ABC):
 
 
 class ProgramWrapper(Program):
-    """Base class for programs that pass their calls on to another one. They never pass on a :class:`Donation`."""
+    """Base class for programs that pass their calls on to another one. By default they keep a :class:`Donation`."""
 
     _program: Program
 

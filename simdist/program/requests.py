@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from simdist.compute_types import GradientReadiness, MatmulDtype, OpClass, PassOperators
+from simdist.program.mesh_shape import parse_axis
 from simdist.program.transfer_labels import Label
 
 
@@ -24,6 +25,11 @@ class AxisLike(Protocol):
     @property
     def size(self) -> int:
         """Size of the process group."""
+
+
+def takes_one_hop(axis: AxisLike, label: Label) -> bool:
+    """Return whether a reduction on ``axis`` is an exchange of whole payloads, which two ranks do at no extra cost."""
+    return label.one_hop and axis.size == 2 and parse_axis(axis.name)[0] == "replicas"
 
 
 @dataclass(frozen=True, eq=False)

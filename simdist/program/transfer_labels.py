@@ -43,6 +43,7 @@ class Label:
         encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
         method: Name of the run's optimizer, if it issued the request (see :mod:`simdist.timing.compute.profiles`).
+        one_hop: Whether two replicas average by exchanging their payloads (``mesh.one_hop``).
     """
 
     purpose: str = "optimizer"
@@ -52,6 +53,7 @@ class Label:
     encode: CodingCost | None = None
     decode: CodingCost | None = None
     method: str = ""
+    one_hop: bool = False
 
     @property
     def free(self) -> bool:
@@ -67,6 +69,7 @@ def cached_label(
     encode: CodingCost | None = None,
     decode: CodingCost | None = None,
     method: str = "",
+    one_hop: bool = False,
 ) -> Label:
     """Return a cached :class:`Label`, since thousands of workers each build about 60 labels per step."""
-    return Label(purpose, tensor, wire, encoding, encode, decode, method)
+    return Label(purpose, tensor, wire, encoding, encode, decode, method, one_hop)

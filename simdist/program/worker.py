@@ -15,7 +15,7 @@ from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.nonblocking import Handle, begin_transfer
 from simdist.program.requests import Compute, Message, Receive, Send, Sleep
 from simdist.program.suspend import issue_request
-from simdist.program.transfer_labels import Wire, cached_label
+from simdist.program.transfer_labels import Label, Wire, cached_label
 from simdist.program.worker_ops import Gradients as Gradients
 from simdist.program.worker_ops import PackFn as PackFn
 from simdist.program.worker_ops import UsageHint as UsageHint
@@ -57,7 +57,15 @@ class Worker:
 
         ``wire`` is the payload kind that selects the codec; see :class:`Label` for the other arguments.
         """
-        mesh = self.mesh.labelled(cached_label(purpose, tensor, wire, encoding, method=method))
+        one_hop = self.mesh.replicas.label.one_hop
+        return self._with_label(cached_label(purpose, tensor, wire, encoding, None, None, method, one_hop))
+
+    def with_one_hop(self) -> Worker:
+        """Return a copy with which two replicas average by exchanging their payloads (``mesh.one_hop``)."""
+        return self._with_label(replace(self.mesh.workers.label, one_hop=True))
+
+    def _with_label(self, label: Label) -> Worker:
+        mesh = self.mesh.labelled(label)
         # Faster than dataclasses.replace(); every worker calls this about twenty times per step.
         rest = self.observations, self.measures, self.dealer, self.peers, self.pipeline
         return Worker(self.index, self.count, mesh, self.seed, self.ops, *rest)

@@ -27,6 +27,7 @@ from simdist.parallelism.pipeline.program import StagedProgram
 from simdist.parallelism.pipeline.split import split_model
 from simdist.parallelism.shard_dims import describe_padding, select_shard_dims
 from simdist.parallelism.weight_averaging import NormRecomputingProgram
+from simdist.program.one_hop import OneHopProgram
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.privacy import add_privacy, review_privacy
@@ -317,6 +318,12 @@ def build_program(scenario: Scenario, job: Job) -> Program:
         program = adapt_program(scenario.schedule.build_program(job))
     needs_norms = job.swa is not None and job.task.buffers() and not program.recomputes_norms
     program = NormRecomputingProgram(program, job) if needs_norms else program
+    return apply_wire_settings(program, scenario)
+
+
+def apply_wire_settings(program: Program, scenario: Scenario) -> Program:
+    """Return ``program``, wrapped if the scenario changes which collectives carry its messages."""
+    program = OneHopProgram(program) if scenario.mesh.one_hop else program
     return support_variable_length(program, build_wiring(scenario))
 
 

@@ -59,6 +59,9 @@ class MeshSettings(Settings):
             factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
             batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches
             in flight (like Dion in microsoft/dion).
+        one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
+            all-reduce, and waits for the link's latency once instead of twice. Nothing travels back, so a quantizer
+            rounds only once, and unsharded replicas each orthonormalize every low-rank factor. More replicas ignore it.
         shard_dim: the dimension along which parameters are sharded. Null uses dimension 0 and pads it to a multiple of
             ``shards``, as FSDP2 does. ``auto`` uses the dimension with the least padding for parameters that would
             otherwise be over 10 % larger, such as fewer experts than shards (like ``Shard(1)`` in torchtitan).
@@ -76,10 +79,11 @@ class MeshSettings(Settings):
     reshard_after_forward: bool | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
     matrix_batches: Literal["owners"] | None = None
+    one_hop: bool = False
     shard_dim: Literal["auto"] | None = None
 
     saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding"}
+        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding", "one_hop"}
     )
 
     @model_validator(mode="after")

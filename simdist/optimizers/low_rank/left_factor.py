@@ -81,7 +81,8 @@ async def compute_left_factor(
         exchange: averages P over replicas in a codec. They then repeat the QR, because an encoded U is not orthonormal.
     """
     replicas, shards = worker.mesh.replicas, worker.mesh.shards
-    owners = shards if shards.size > 1 or exchange else replicas
+    repeats_qr = exchange is not None or (compressed and replicas.one_hop)
+    owners = shards if shards.size > 1 or repeats_qr else replicas
     # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
     term = partial(_partial_p, len(stack.names))
     if shards.size > 1:
@@ -93,6 +94,8 @@ async def compute_left_factor(
             p = await replicas.mean(p, part="P")
     elif exchange is not None:
         p, _ = await exchange("P", term(m, state.basis))
+    elif repeats_qr:
+        p = await replicas.mean(worker.ops.lazily(term, m, state.basis), part="P")
     elif compressed:
         p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
     else:

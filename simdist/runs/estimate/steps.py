@@ -18,10 +18,9 @@ from torch import Tensor
 
 from simdist.communication.descriptors import StepOps
 from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
-from simdist.engines.variable_length import support_variable_length
 from simdist.errors import InputError, ProgramError, SimdistError
 from simdist.program.transfer_labels import BLOCKED_PASSES
-from simdist.runs.builders import build_program, build_wiring
+from simdist.runs.builders import apply_wire_settings, build_program, build_wiring
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay
 from simdist.schedules.schedule import schedules
@@ -75,7 +74,7 @@ def estimate_uniform_steps(scenario: Scenario, job: Job, shortcuts: bool = True)
     if job.task.tensor_split:
         program = build_program(scenario, job)
     else:
-        program = support_variable_length(scenario.schedule.program(job), wiring)
+        program = apply_wire_settings(scenario.schedule.program(job), scenario)
     mesh, seed, last = scenario.mesh.shape, scenario.seed, scenario.steps
     ops: list[StepOps] = []
     with (
