@@ -1,0 +1,38 @@
+"""Run the interval study on one core, for about six hours. Repeat the command to resume.
+
+Usage: ``python -m analysis.findings.intervals [--quick] [ARM ...]``
+
+Each arm is a study folder below ``--out``. Arms that are in the CSV files beside this one are skipped.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+
+from analysis.findings.intervals import design, training
+
+HERE = Path(__file__).parent
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Train the missing arms."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("arms", nargs="*", metavar="ARM", help='a label such as "Muon, every 12"; by default all')
+    parser.add_argument("--out", type=Path, help="by default runs/intervals, or runs/intervals-quick")
+    parser.add_argument("--quick", action="store_true", help="a smoke test, whose files stay below --out")
+    options = parser.parse_args(arguments)
+    arms = {label: arm for label, arm in design.build_arms().items() if arm.axes}
+    if unknown := [label for label in options.arms if label not in arms]:
+        parser.error(f"got the arms {unknown}; expected some of {[*arms]}")
+    out = options.out or Path("runs/intervals-quick" if options.quick else "runs/intervals")
+    results = out / "results" if options.quick else HERE
+    for label in options.arms or arms:
+        if label not in training.read_tuned_values(results):
+            training.train_arm(arms[label], out, results, options.quick)
+        print(f"{label}: in {results / 'losses.csv'}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
