@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from simdist.compat.checkpoint_manifests import MIGRATION_FILE, OLD_FORMATS, read_original_scenario
+from simdist.compat.padded_runs import adopt_padding
 from simdist.compat.record_runs import LABELS_NOTE, adopt_weighting, keeps_equal_weights, matches_old_records_hash
 from simdist.compat.scenario_comparison import _adopt, add_recent_keys, adopt_software, align_scenario
 from simdist.compat.scenarios import upgrade_stored_scenario
@@ -56,7 +57,7 @@ def align_point(run: Path, saved: Mapping[str, Any], wanted: Mapping[str, Any]) 
     aligned = copy.deepcopy(align_scenario(saved, wanted, defaults=True))
     if (original := read_original_scenario(run)) is not None:
         _adopt(aligned, original, [wanted], defaults=True)
-    return adopt_weighting(run, unpin_model(aligned, wanted), wanted)
+    return adopt_padding(run, adopt_weighting(run, unpin_model(aligned, wanted), wanted), wanted)
 
 
 def explain_old_hash(
@@ -89,7 +90,8 @@ def upgrade_saved_scenario(checkpoint: Checkpoint, current: dict[str, Any]) -> d
     saved = pin_model(upgrade_stored_scenario(checkpoint.scenario))
     if checkpoint.format not in OLD_FORMATS:
         upgraded = adopt_software(add_recent_keys(saved), current)
-        return adopt_weighting(checkpoint.folder.parent.parent, upgraded, current)
+        run = checkpoint.folder.parent.parent
+        return adopt_padding(run, adopt_weighting(run, upgraded, current), current)
     # These keys can change on resume, so their current values say nothing about the completed steps.
     return _fill_missing({"accumulate": 1, "accumulate_sync": "last"} | saved, current)
 

@@ -66,6 +66,7 @@ def pin_release_behavior(data: Any) -> Any:
     every_step = sections.get("schedule", {}).get("name") == "every_step"
     if every_step and mesh.get("replicas", 1) != 1 and optimizer.get("name") in _FACTOR_OPTIMIZERS:
         mesh.setdefault("gradient_sync", "by_unit")
+        mesh.setdefault("send_padding", True)
     return {**data, **sections, "attack": None}  # the new key marks the scenario as upgraded
 
 

@@ -26,6 +26,7 @@ from simdist.optimizers.low_rank.mode_persistence import COSINE_EPS, ModeHistory
 from simdist.optimizers.low_rank.power_iteration import LeftSide, LowRankVariant
 from simdist.optimizers.low_rank.rank_controller import active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
+from simdist.optimizers.real_matrices import average_matrices
 from simdist.optimizers.spectral import Scale
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
@@ -175,7 +176,7 @@ class AdaDionV3(AdaptiveRankOptimizer):
         await record_compute(worker, "modes", self.multiplies_in(seen.gradient), cost)
         q = seen.gradient @ seen.u
         if self.syncs_replicas(stack.shape, stack.mesh):
-            q = await worker.mesh.replicas.mean(q, part="modes")
+            q = await average_matrices(stack, q, worker, "modes")
         before, persistence = state.direction, state.persistence
         if self.align_modes:
             match = match_modes(state.left, seen.u, active & state.known.unsqueeze(-1))

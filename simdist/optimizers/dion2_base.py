@@ -140,7 +140,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
         rows = indices.expand(*indices.shape[:-1], momentum.shape[-1])
         whole = await assemble_matrices(self.form, momentum.gather(-2, rows), worker, part="momentum")
         result = await self._orthogonalize(whole, worker)
-        local = await scatter_results(self.form, result, worker, rows=k, part="update")
+        local = await scatter_results(self.form, result, worker, rows=k, part="update", stack=stack)
         orthogonal = torch.zeros_like(momentum).scatter(-2, rows, local)
         chosen = torch.zeros_like(momentum[..., :1], dtype=torch.bool).scatter(-2, indices, True)
         return (orthogonal, chosen) if by_rows else (orthogonal.mT, chosen.mT)
@@ -152,7 +152,7 @@ class SubmatrixOptimizer(FullMatrixMixin, SpectralOptimizer):
         rows = indices.expand(*indices.shape[:-1], whole.shape[-1])
         result = await self._orthogonalize(whole.gather(-2, rows), worker)
         scattered = torch.zeros_like(whole).scatter(-2, rows, result)
-        orthogonal = await scatter_results(self.form, scattered, worker, rows=stack.rows, part="update")
+        orthogonal = await scatter_results(self.form, scattered, worker, rows=stack.rows, part="update", stack=stack)
         # The mask misses selected all-zero rows, which is harmless because they have nothing to decay.
         return orthogonal, (orthogonal != 0).any(dim=-1, keepdim=True)
 

@@ -23,7 +23,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.errors import InputError
-from simdist.optimizers.base import MeshShape
+from simdist.optimizers.base import MeshShape, Stack
+from simdist.optimizers.real_matrices import count_sent_matrices, gather_from_replicas
 from simdist.program import Axis, Worker
 from simdist.program.transfer_labels import Wire
 
@@ -90,7 +91,14 @@ async def assemble_matrices(
 
 
 async def scatter_results(
-    form: Form, whole: Tensor, worker: Worker, *, rows: int, part: str = "update", wire: Wire | None = None
+    form: Form,
+    whole: Tensor,
+    worker: Worker,
+    *,
+    rows: int,
+    part: str = "update",
+    wire: Wire | None = None,
+    stack: Stack | None = None,
 ) -> Tensor:
     """Invert :func:`assemble_matrices`: turn full result matrices into this worker's rows of every matrix.
 
@@ -101,13 +109,15 @@ async def scatter_results(
         rows: rows per shard (:attr:`Stack.rows`). Padding rows are returned as zeros.
         part: label of this payload in the ledger of bytes sent.
         wire: payload kind, which selects the codec; None uses the worker's label (``factors`` for optimizers).
+        stack: the stack of the matrices, so that its padding need not be sent between replicas.
     """
     shards = worker.mesh.shards
     whole = pad(whole, (0, 0, 0, shards.size * rows - whole.shape[-2]))
     if form == "owner" and shards.size > 1:
         local: Tensor = await shards.all_to_all(whole, split_dim=-2, concat_dim=-3, part=part, wire=wire)
     elif form == "owner":
-        local = await worker.mesh.replicas.all_gather(whole, dim=-3, part=part, wire=wire)
+        count = whole.shape[-3] * worker.mesh.replicas.size if stack is None else count_sent_matrices(stack, worker)
+        local = await gather_from_replicas(whole, count, worker, part, wire)
     else:
         local = shards.share(whole, dim=-2)
     return local

@@ -98,7 +98,9 @@ class MuonBase(FullMatrixMixin, SpectralOptimizer, ABC):
         """Orthogonalize the full (unsharded) matrices and return this worker's rows of the result."""
         # Strip the padding rows so that every mesh iterates on the same matrix in the same orientation.
         whole = await assemble_matrices(self.form, direction, worker, rows=stack.shape[0])
-        return await scatter_results(self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows)
+        return await scatter_results(
+            self.form, await self.orthogonalise(whole, worker), worker, rows=stack.rows, stack=stack
+        )
 
     async def orthogonalise(self, x: Tensor, worker: Worker) -> Tensor:
         """Return the (approximate) polar factor of each matrix in the batch and record the compute cost."""
@@ -171,7 +173,9 @@ class Muon(MuonBase):
             directions = await assemble_matrices(self.form, direction, worker, rows=m)
             owned = select_owned(self.form, x, worker)
             new = self.decayed(stack, owned, lr) - step * await self.orthogonalise(directions, worker)
-            new = await scatter_results(self.form, new, worker, rows=stack.rows, part="params", wire="params")
+            new = await scatter_results(
+                self.form, new, worker, rows=stack.rows, part="params", wire="params", stack=stack
+            )
         else:
             new = self.decayed(stack, x, lr) - step * await self.whole_update(stack, direction, worker)
         return new, MuonState(momentum)

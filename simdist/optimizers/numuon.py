@@ -133,7 +133,7 @@ class NuMuon(FullMatrixMixin, SpectralOptimizer):
 
         whole = await assemble_matrices(self.form, direction, worker, rows=m)
         pairs, basis = await self._leading_pairs(stack, whole, k, state, worker)
-        update = await scatter_results(self.form, pairs, worker, rows=stack.rows)
+        update = await scatter_results(self.form, pairs, worker, rows=stack.rows, stack=stack)
         step = lr * update_scale(self.scale, m, n, k)
         return self.decayed(stack, x, lr) - step * update, NuMuonState(momentum, state.step + 1, basis)
 

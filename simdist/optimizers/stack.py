@@ -22,7 +22,8 @@ class Stack:
         shape: unsharded shape of one parameter.
         rows: rows in one worker's shard, ``ceil(shape[0] / shards)``. The last shards are padded with rows that stay
             zero.
-        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which count toward bytes sent.
+        count: length of the stack. Entries beyond ``len(names)`` are all-zero dummies, which shards send to each
+            other, but replicas do not (:mod:`simdist.optimizers.real_matrices`).
         decay: weight decay for this stack; True means the optimizer's ``weight_decay``.
         keys: name of each entry, None for dummies. If each shard holds different matrices, this lists the entries of
             all shards (``shards x count``).

@@ -69,7 +69,7 @@ class Axis:
             default.encode,
             default.decode,
             default.method,
-            default.one_hop,
+            default.options,
         )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:

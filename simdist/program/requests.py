@@ -29,7 +29,7 @@ class AxisLike(Protocol):
 
 def takes_one_hop(axis: AxisLike, label: Label) -> bool:
     """Return whether a reduction on ``axis`` is an exchange of whole payloads, which two ranks do at no extra cost."""
-    return label.one_hop and axis.size == 2 and parse_axis(axis.name)[0] == "replicas"
+    return label.options.one_hop and axis.size == 2 and parse_axis(axis.name)[0] == "replicas"
 
 
 @dataclass(frozen=True, eq=False)

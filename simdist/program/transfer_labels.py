@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from simdist.compute_types import CodingCost
 
@@ -30,6 +30,21 @@ BLOCKED_PASSES = {
 }
 
 
+class ExchangeOptions(NamedTuple):
+    """The choices of a run that change which collectives carry the messages between replicas.
+
+    Attributes:
+        one_hop: Whether two replicas average by exchanging their payloads (``mesh.one_hop``).
+        sends_padding: Whether the all-zero matrices that pad a stack are sent too (``mesh.send_padding``).
+    """
+
+    one_hop: bool = False
+    sends_padding: bool = False
+
+
+DEFAULT_OPTIONS = ExchangeOptions()
+
+
 @dataclass(frozen=True)
 class Label:
     """Metadata that identifies a transfer in the ledger (the table of all communication) and selects its codec.
@@ -43,7 +58,7 @@ class Label:
         encode: For ``packed`` payloads, the compute cost of encoding before the transfer.
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
         method: Name of the run's optimizer, if it issued the request (see :mod:`simdist.timing.compute.profiles`).
-        one_hop: Whether two replicas average by exchanging their payloads (``mesh.one_hop``).
+        options: How replicas exchange their messages.
     """
 
     purpose: str = "optimizer"
@@ -53,7 +68,7 @@ class Label:
     encode: CodingCost | None = None
     decode: CodingCost | None = None
     method: str = ""
-    one_hop: bool = False
+    options: ExchangeOptions = DEFAULT_OPTIONS
 
     @property
     def free(self) -> bool:
@@ -69,7 +84,7 @@ def cached_label(
     encode: CodingCost | None = None,
     decode: CodingCost | None = None,
     method: str = "",
-    one_hop: bool = False,
+    options: ExchangeOptions = DEFAULT_OPTIONS,
 ) -> Label:
     """Return a cached :class:`Label`, since thousands of workers each build about 60 labels per step."""
-    return Label(purpose, tensor, wire, encoding, encode, decode, method, one_hop)
+    return Label(purpose, tensor, wire, encoding, encode, decode, method, options)

@@ -15,7 +15,7 @@ from simdist.program.mesh import Axis, Mesh, MeshShape
 from simdist.program.nonblocking import Handle, begin_transfer
 from simdist.program.requests import Compute, Message, Receive, Send, Sleep
 from simdist.program.suspend import issue_request
-from simdist.program.transfer_labels import Label, Wire, cached_label
+from simdist.program.transfer_labels import ExchangeOptions, Label, Wire, cached_label
 from simdist.program.worker_ops import Gradients as Gradients
 from simdist.program.worker_ops import PackFn as PackFn
 from simdist.program.worker_ops import UsageHint as UsageHint
@@ -57,12 +57,12 @@ class Worker:
 
         ``wire`` is the payload kind that selects the codec; see :class:`Label` for the other arguments.
         """
-        one_hop = self.mesh.replicas.label.one_hop
-        return self._with_label(cached_label(purpose, tensor, wire, encoding, None, None, method, one_hop))
+        options = self.mesh.workers.label.options
+        return self._with_label(cached_label(purpose, tensor, wire, encoding, None, None, method, options))
 
-    def with_one_hop(self) -> Worker:
-        """Return a copy with which two replicas average by exchanging their payloads (``mesh.one_hop``)."""
-        return self._with_label(replace(self.mesh.workers.label, one_hop=True))
+    def with_options(self, options: ExchangeOptions) -> Worker:
+        """Return a copy whose replicas exchange their messages as ``options`` say, under any later label."""
+        return self._with_label(replace(self.mesh.workers.label, options=options))
 
     def _with_label(self, label: Label) -> Worker:
         mesh = self.mesh.labelled(label)

@@ -129,6 +129,19 @@ def _trains_module(scenario: Mapping[str, Any]) -> bool:
     return bool(_get_name(scenario, "workload") == "module")
 
 
+def _encodes_padded_stacks(scenario: Mapping[str, Any]) -> bool:
+    mesh = scenario.get("mesh")
+    wire = scenario.get("wire")
+    if (
+        not isinstance(mesh, Mapping)
+        or mesh.get("replicas") == 1
+        or mesh.get("send_padding", mesh.get("matrix_batches"))
+    ):
+        return False
+    is_lossy = isinstance(wire, Mapping) and wire.get("factors") not in _EXACT
+    return any("auxiliary" in one and (is_lossy or one.get("factor_codec")) for one in _iter_sections(scenario))
+
+
 CORRECTIONS = (
     Correction(2, "batch order, validation windows and the timing model changed", lambda scenario: True),
     Correction(3, "Orth-Dion keeps its rank in low precision", _orthonormalizes_in_low_precision),
@@ -143,6 +156,7 @@ CORRECTIONS = (
     Correction(4, "stacked workers whose batches are views of a dataset share a pass", _stacks_own_task),
     Correction(5, "fine-tuning records are labeled by their turns, and their losses are per token", _may_have_records),
     Correction(5, "a module's validation loss is per label and includes a partial batch", _trains_module),
+    Correction(6, "replicas encode their factors without the matrices that pad a stack", _encodes_padded_stacks),
 )
 NUMERICS_REVISION = CORRECTIONS[-1].revision
 

@@ -27,7 +27,8 @@ from simdist.parallelism.pipeline.program import StagedProgram
 from simdist.parallelism.pipeline.split import split_model
 from simdist.parallelism.shard_dims import describe_padding, select_shard_dims
 from simdist.parallelism.weight_averaging import NormRecomputingProgram
-from simdist.program.one_hop import OneHopProgram
+from simdist.program.exchange_options import ExchangeOptionsProgram
+from simdist.program.transfer_labels import DEFAULT_OPTIONS
 from simdist.runs.data_partition import partition_task
 from simdist.runs.input_consistency import DriverInputs
 from simdist.runs.privacy import add_privacy, review_privacy
@@ -323,7 +324,8 @@ def build_program(scenario: Scenario, job: Job) -> Program:
 
 def apply_wire_settings(program: Program, scenario: Scenario) -> Program:
     """Return ``program``, wrapped if the scenario changes which collectives carry its messages."""
-    program = OneHopProgram(program) if scenario.mesh.one_hop else program
+    if (options := scenario.mesh.exchange_options) != DEFAULT_OPTIONS:
+        program = ExchangeOptionsProgram(program, options)
     return support_variable_length(program, build_wiring(scenario))
 
 

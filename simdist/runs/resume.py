@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from simdist.compat.padded_runs import needs_padding
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
@@ -136,6 +137,8 @@ def resume_locked(
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
         job, pricer = prepare_run(scenario)
+        if needs_padding(folder, scenario, job):
+            scenario = override(scenario, {"mesh.send_padding": True})
     task = job.task
     recorded = environment.get("data_sha256")
     if recorded != task.data_hash:

@@ -17,6 +17,7 @@ from simdist.machine.limits import WORKER_LIMIT
 from simdist.named_config import ComponentKind, make_validation_error, to_plain_data
 from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
+from simdist.program.transfer_labels import ExchangeOptions
 from simdist.settings import Coerced, PositiveInt, Settings
 from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_device
 from simdist.timing.overlap import Overlap, overlaps
@@ -59,6 +60,8 @@ class MeshSettings(Settings):
             factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
             batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches
             in flight (like Dion in microsoft/dion).
+        send_padding: whether replicas also exchange the all-zero matrices that pad a stack of equally shaped ones to a
+            multiple of their owners, as in microsoft/dion. Null sends them only with ``matrix_batches: owners``.
         one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
             all-reduce, and waits for the link's latency once instead of twice. Nothing travels back, so a quantizer
             rounds only once, and unsharded replicas each orthonormalize every low-rank factor. More replicas ignore it.
@@ -79,11 +82,12 @@ class MeshSettings(Settings):
     reshard_after_forward: bool | None = None
     gradient_sync: Literal["by_unit", "once"] | None = None
     matrix_batches: Literal["owners"] | None = None
+    send_padding: bool | None = None
     one_hop: bool = False
     shard_dim: Literal["auto"] | None = None
 
     saved_if_changed: ClassVar[frozenset[str]] = frozenset(
-        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding", "one_hop"}
+        {"tensor", "experts", "sequence_parallel", "shard_dim", "sharding", "send_padding", "one_hop"}
     )
 
     @model_validator(mode="after")
@@ -106,6 +110,12 @@ class MeshSettings(Settings):
                 f"{len(self.split_at) + 1}, or one unit for each stage after the first"
             )
         return self
+
+    @property
+    def exchange_options(self) -> ExchangeOptions:
+        """The settings that change which collectives carry the messages between replicas."""
+        sends_padding = self.matrix_batches == "owners" if self.send_padding is None else self.send_padding
+        return ExchangeOptions(self.one_hop, sends_padding)
 
     def describe_size(self) -> str:
         """Return the mesh's size as a product, such as ``2 x 4 = 8 workers``."""

@@ -1,7 +1,7 @@
 """Closed forms for the bytes that an optimizer sends per worker and step.
 
-Each form is a function of the full shape (m, n), the number of real matrices in the stack, and the mesh. Dummy matrices
-and padding rows count, because they are transmitted. Factors and statistics both use four bytes per element.
+Each form is a function of the full shape (m, n), the number of real matrices in the stack, and the mesh. Padding rows
+count, and so do dummy matrices among shards, but not among replicas. Factors and statistics use four bytes per element.
 """
 
 from __future__ import annotations
@@ -54,11 +54,16 @@ def low_rank(r: int, statistics: Callable[[int], float], side: Callable[[int, in
         c, f, w = dealt(matrices, mesh), mesh.shards, mesh.replicas
         compressed = w > 1 and (m + n) * r < m * n
         if f == 1:
-            return WIDTH * c * (2 * ring(w) * (m + n) * r if compressed else ring(w) * side(m, n) * r)
-        sent = 2 * ring(f) * (n * r + statistics(r))
-        if compressed:
-            sent += 2 * ring(w) * (n / f + rows(m, mesh)) * r
-        return WIDTH * c * sent
+            return WIDTH * matrices * (2 * ring(w) * (m + n) * r if compressed else ring(w) * side(m, n) * r)
+        among_shards = c * 2 * ring(f) * (n * r + statistics(r))
+        if not compressed:
+            return WIDTH * among_shards
+        if c == matrices:
+            return WIDTH * (among_shards + c * 2 * ring(w) * (n / f + rows(m, mesh)) * r)
+        # Slices of the real matrices take the place of the reduce-scatter, and an all-to-all brings them to the owners.
+        piece = ceil(n * r / f)
+        among_shards += ring(f) * (matrices * f * piece + c * piece - c * n * r)
+        return WIDTH * (among_shards + matrices * 2 * ring(w) * (piece + rows(m, mesh) * r))
 
     return form
 
@@ -79,7 +84,7 @@ def muon_owner(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
     c = dealt(matrices, mesh)
     if mesh.shards > 1:
         return WIDTH * 2 * ring(mesh.shards) * c * rows(m, mesh) * n
-    return WIDTH * ring(mesh.replicas) * c * m * n
+    return WIDTH * ring(mesh.replicas) * matrices * m * n
 
 
 def gather(m: int, n: int, matrices: int, mesh: MeshShape) -> float:

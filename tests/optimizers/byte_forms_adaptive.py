@@ -20,10 +20,10 @@ def adaptive(k: int, *, modes: bool = False, per_matrix: int = 0, side: Callable
     dion = low_rank(k, lambda r: r, side)
 
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
-        more = 2 * ring(mesh.shards) * (2 * k * modes + per_matrix)
+        more = dealt(matrices, mesh) * 2 * ring(mesh.shards) * (2 * k * modes + per_matrix)
         if mesh.replicas > 1 and (m + n) * k < m * n:
             other = rows(m, mesh) if mesh.shards > 1 else m + n - side(m, n)
-            more += 2 * ring(mesh.replicas) * (other * k * modes + per_matrix)
-        return dion(m, n, matrices, mesh) + WIDTH * dealt(matrices, mesh) * more
+            more += matrices * 2 * ring(mesh.replicas) * (other * k * modes + per_matrix)
+        return dion(m, n, matrices, mesh) + WIDTH * more
 
     return form

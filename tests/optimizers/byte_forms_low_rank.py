@@ -26,7 +26,7 @@ def exact_pairs(r: int, owners: bool) -> Form:
             return WIDTH * ring(f) * c * f * mine * n
         if f > 1:
             return WIDTH * ring(f) * c * (mine * n + n * r + mine * r)
-        return WIDTH * ring(mesh.replicas) * c * (m + n) * r
+        return WIDTH * ring(mesh.replicas) * matrices * (m + n) * r
 
     return form
 
@@ -37,6 +37,6 @@ def averaged_buffers(r: int, every: int, plain: Form) -> Form:
     def form(m: int, n: int, matrices: int, mesh: MeshShape) -> float:
         compressed = (m + n) * r < m * n
         average = 2 * ring(mesh.replicas) * rows(m, mesh) * n if compressed else 0
-        return plain(m, n, matrices, mesh) + WIDTH * dealt(matrices, mesh) * average / every
+        return plain(m, n, matrices, mesh) + WIDTH * matrices * average / every
 
     return form

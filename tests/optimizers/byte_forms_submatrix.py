@@ -25,7 +25,7 @@ def submatrix(
         f, c = mesh.shards, dealt(matrices, mesh) if back else matrices
         if f == 1:
             chosen = m * ceil(fraction * n) if columns and m > n else ceil(fraction * m) * n
-            return WIDTH * ring(mesh.replicas) * c * chosen if back else 0.0
+            return WIDTH * ring(mesh.replicas) * matrices * chosen if back else 0.0
         sent = (rows(m, mesh) if whole else ceil(fraction * rows(m, mesh))) * n
         return WIDTH * (ring(f) * c * sent * (2 if back else f) + 2 * ring(f) * c * norms)
 

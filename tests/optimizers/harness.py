@@ -18,7 +18,7 @@ from simdist.optimizers import Assignment, MeshShape, Rule, stacks
 from simdist.program import Axis, Label, Mesh, Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import RANK_LOSS
-from simdist.program.requests import AllGather, AllToAll, Compute, Reduce, ReduceScatter
+from simdist.program.requests import AllGather, AllToAll, Broadcast, Compute, Reduce, ReduceScatter
 from simdist.program.worker import WorkerOps
 
 
@@ -43,7 +43,7 @@ class Transfer:
 
     def sent(self, width: dict[str, int]) -> float:
         """Bytes that one worker sends on a ring, given bytes per number of each kind of payload."""
-        rounds = 2 if self.op == "Reduce" else 1
+        rounds = 2 if self.op == "Reduce" else 1  # for a broadcast, this is the mean over the ranks
         return rounds * (self.group - 1) / self.group * self.numbers * width[self.wire]
 
 
@@ -205,7 +205,7 @@ class Cohort(Driver):
         (request,) = requests
         lead = {"replicas": 0, "shards": 1}[request.axis.name]
         got = _collective(request, _members(request.tensor, lead, request.axis.size))
-        if isinstance(request, (Reduce, AllGather)):
+        if isinstance(request, (Reduce, AllGather, Broadcast)):
             return [got[0]]
         return [torch.cat(got, dim=lead)]
 
@@ -227,6 +227,8 @@ def _collective(request: Any, tensors: list[Tensor]) -> list[Tensor]:
         return [total] * size if isinstance(request, Reduce) else _cut(total, size, request.dim)
     if isinstance(request, AllGather):
         return [torch.cat(tensors, dim=request.dim)] * size
+    if isinstance(request, Broadcast):
+        return [tensors[request.root]] * size
     assert isinstance(request, AllToAll)
     cuts = [_cut(tensor, size, request.split_dim) for tensor in tensors]
     return [torch.cat([cut[i] for cut in cuts], dim=request.concat_dim) for i in range(size)]

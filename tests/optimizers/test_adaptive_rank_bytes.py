@@ -52,15 +52,19 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     sent = 2 * ring(f) * (statistics + 2 * k * modes + per_matrix) * STATISTICS
     if getattr(rule, "orthonormalization", "") == "all_to_all":
         sent += 2 * ring(f) * rows * k * FACTORS
-    if f > 1:
-        sent += 2 * ring(f) * n * k * FACTORS
-        if factors:
-            sent += 2 * ring(r) * (n / f + rows) * k * FACTORS
-    else:
-        sent += (2 * ring(r) * (m + n) if factors else ring(r) * n) * k * FACTORS
+    sent += 2 * ring(f) * n * k * FACTORS
+    # Only the real matrices cross between replicas.
+    crossing = 0.0
+    if f == 1:
+        crossing = (2 * ring(r) * (m + n) if factors else ring(r) * n) * k * FACTORS
+    elif factors:
+        piece = n * k / f if c == count else ceil(n * k / f)
+        crossing = 2 * ring(r) * (piece + rows * k) * FACTORS
+        if c > count:  # slices are reduce-scattered in place of the padded stack, and then sent to the owners
+            sent += ring(f) * (count / c * f * piece + piece - n * k) * FACTORS
     if factors:
-        sent += 2 * ring(r) * (rows * k * modes * FACTORS + per_matrix * STATISTICS)
-    return c * sent
+        crossing += 2 * ring(r) * (rows * k * modes * FACTORS + per_matrix * STATISTICS)
+    return c * sent + count * crossing
 
 
 @pytest.mark.cover(1)

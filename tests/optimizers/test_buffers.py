@@ -97,12 +97,12 @@ def test_the_noted_drift_is_that_of_the_buffers() -> None:
 def test_averaging_is_counted_when_it_happens(mesh: MeshShape) -> None:
     rule, plain = OrthDion(lr=0.1, rank=2, average_buffers_every=2), OrthDion(lr=0.1, rank=2)
     parameters = [Parameter("a", (10, 7))]
-    rows, c = -(-10 // mesh.shards), mesh.owners
+    rows = -(-10 // mesh.shards)
     for steps, times in ((1, 0), (2, 1), (5, 2)):
         with_, without = (
             train(Coroutines(), mesh, r, parameters, random_gradient(parameters), steps) for r in (rule, plain)
         )
-        extra = 2 * ring(mesh.replicas) * c * rows * 7 * FACTORS
+        extra = 2 * ring(mesh.replicas) * rows * 7 * FACTORS
         assert sent(with_) - sent(without) == pytest.approx(times * extra)
         assert sum(t.tensor.endswith(":buffer") for t in with_.transfers) == times
 

@@ -109,6 +109,7 @@ def test_labels_say_what_travels() -> None:
     assert [(t.op, t.axis, t.tensor, t.wire) for t in mine] == [
         ("ReduceScatter", "shards", f"{title}:P", "factors"),
         ("Reduce", "replicas", f"{title}:P", "factors"),
+        ("AllToAll", "shards", f"{title}:P", "factors"),
         ("AllGather", "shards", f"{title}:P", "factors"),
         ("Reduce", "replicas", f"{title}:W", "factors"),
         ("Reduce", "shards", f"{title}:gram", "statistics"),

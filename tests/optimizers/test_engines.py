@@ -90,6 +90,7 @@ OPS = {
     "all_gather": "AllGather",
     "reduce_scatter": "ReduceScatter",
     "all_to_all": "AllToAll",
+    "broadcast": "Broadcast",
 }
 
 

@@ -36,6 +36,7 @@ from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.optimizers.low_rank.rank_controller import RankController, RankState, active_columns
 from simdist.optimizers.low_rank.sharded_qr import to_statistic_dtype
+from simdist.optimizers.real_matrices import average_matrices
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.state_layout import StateLayout
@@ -246,8 +247,8 @@ def norms_cost(stack: Stack) -> Cost:
 
 
 async def reduce_squares(rule: LowRankOptimizer, stack: Stack, worker: Worker, squares: Tensor, part: str) -> Tensor:
-    """Sum partial squared norms over shards, and average them over replicas if each keeps its own residual."""
+    """Sum partial squared norms ``[..., matrices, k]`` over shards, and average them over replicas that differ."""
     squares = await worker.mesh.shards.sum(squares, part=part, wire="statistics")
     if rule.syncs_replicas(stack.shape, stack.mesh):
-        squares = await worker.mesh.replicas.mean(squares, part=part, wire="statistics")
+        squares = await average_matrices(stack, squares, worker, part, "statistics", dim=-2)
     return squares

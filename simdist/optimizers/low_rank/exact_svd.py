@@ -23,6 +23,7 @@ from torch.nn.functional import pad
 from simdist.linalg.costs import Cost, svd_cost
 from simdist.linalg.tolerances import find_storage_noise
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
+from simdist.optimizers.real_matrices import gather_from_replicas
 
 
 class SingularPairs(NamedTuple):
@@ -63,8 +64,9 @@ async def exact_svd(matrix: Tensor, low_rank: int, owners: bool, layout: StackLa
         known_squares = None
     else:
         right, left, _ = _pairs(replicas.share(matrix, dim=-3), low_rank, noise, layout.m)
-        left = await replicas.all_gather(left, dim=-3, part="U")
-        right = await replicas.all_gather(right, dim=-3, part="Vbar")
+        count = layout.sent or layout.matrices
+        left = await gather_from_replicas(left, count, layout.worker, "U")
+        right = await gather_from_replicas(right, count, layout.worker, "Vbar")
         known_squares = None
     # Dropped pairs are zero in the replicated factor.
     keep = ((left != 0).any(dim=-2, keepdim=True)).expand_as(right)

@@ -13,11 +13,13 @@ as happens under ``wire.factors``, keeps the same mean residual. But the replica
 each W_i, and with it the codec's error, grows throughout training.
 
 Each m x n matrix has two messages for :func:`simdist.exchange.encoded_mean.average_encoded`: ``n r`` elements of P from
-the shard that owns it, and ``ceil(m / F) r`` of W from each of F shards. A stack shares its collectives.
+the shard that owns it, or ``ceil(n r / F)`` from each of F shards if they do not own equally many, and
+``ceil(m / F) r`` of W from each shard. A stack shares its collectives.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import torch
@@ -29,6 +31,7 @@ from simdist.codecs.config import CodecName, get_cached_codec, warn_if_residual_
 from simdist.exchange import Channel, MeanChannel
 from simdist.exchange.encoded_mean import average_each
 from simdist.linalg.zero_padding import pad_batch
+from simdist.optimizers.real_matrices import count_sent_matrices
 from simdist.optimizers.stack import Stack
 from simdist.program import Worker
 from simdist.settings import Settings
@@ -62,17 +65,21 @@ class FactorExchangeSettings(Settings):
         super().__setstate__({**state, "__dict__": defaults | state["__dict__"]})
 
     @property
+    def has_own_exchange(self) -> bool:
+        """Whether a subclass overrides :meth:`exchange_factor`."""
+        return type(self).exchange_factor is not FactorExchangeSettings.exchange_factor
+
+    @property
     def _encodes_factors(self) -> bool:
-        is_custom = type(self).exchange_factor is not FactorExchangeSettings.exchange_factor
-        return self.factor_codec is not None or is_custom
+        return self.factor_codec is not None or self.has_own_exchange
 
     async def exchange_factor(self, stack: Stack, part: str, factor: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:
         """Average a factor over the replicas (``channel.axis``). Override this to send it in your own way.
 
         Args:
             part: ``P`` for the factor that is orthonormalized to U, or ``W`` for ``M U``.
-            factor: this replica's value, ``[..., matrices, rows, rank]``. Shards divide the matrices of P and the rows
-                of W.
+            factor: this replica's value, ``[..., matrices, rows, rank]``. Shards divide the rows of W. They divide the
+                matrices of P if their number allows it, and otherwise its rows too.
 
         Returns:
             The mean, bitwise equal on all replicas, and this replica's factor as it entered the mean. What the latter
@@ -82,25 +89,52 @@ class FactorExchangeSettings(Settings):
             return await channel.axis.mean(factor), factor
         codec = get_cached_codec(self.factor_codec)
         count = factor.shape[-3]
-        # Shards that divide the matrices must send equally many, so their dummies cannot be left out.
+        # Only ``mesh.send_padding`` passes dummies. Shards that divide the matrices must then send equally many.
         filled = len(stack.names) if count == stack.count else count
         # Matrices and columns differ so much in magnitude that a shared scale would round the small ones to zero.
         mean, sent = await average_each(codec, factor.mT.narrow(-3, 0, filled).flatten(-2), channel)
         return _join_messages(mean, factor), _join_messages(sent, factor)
 
-    async def _average_factor(
-        self, stack: Stack, worker: Worker, step: int, rank: int | Tensor, part: str, factor: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Return the mean of a factor, and the value to subtract from this replica's residual."""
-        label = worker.mesh.workers.label
-        named = worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
-        channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{stack.names[0]}:{part}", step)
-        mean, sent = await self.exchange_factor(stack, part, factor, channel)
-        if not factor.is_meta:
-            real = _mark_real_elements(stack, worker, rank, part, factor)
-            mean = torch.where(real, mean, 0).contiguous()
-            sent = torch.where(real, sent, 0).contiguous()
-        return mean, sent if self.factor_feedback else factor
+
+@dataclass(frozen=True)
+class FactorExchange:
+    """The calls of :meth:`FactorExchangeSettings.exchange_factor` in one step of a stack.
+
+    Attributes:
+        rank: the rank in use, or one for each matrix.
+    """
+
+    settings: FactorExchangeSettings
+    stack: Stack
+    worker: Worker
+    step: int
+    rank: int | Tensor
+
+    @property
+    def needs_columns(self) -> bool:
+        """Whether parts of a factor must consist of whole rows, as an override may expect, instead of any elements."""
+        return self.settings.has_own_exchange
+
+    async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the result of ``exchange_factor``, in which a lossy codec may have filled the padding."""
+        label = self.worker.mesh.workers.label
+        named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
+        channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
+        return await self.settings.exchange_factor(self.stack, part, factor, channel)
+
+    async def average_right(self, w: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the mean of W, and the value to subtract from this replica's residual."""
+        results = await self.send("W", w.narrow(-3, 0, count_sent_matrices(self.stack, self.worker)))
+        mean, sent = (self.clear_padding("W", pad_batch(x, -3, self.stack.count)) for x in results)
+        return mean, sent if self.settings.factor_feedback else w
+
+    def clear_padding(self, part: str, factor: Tensor) -> Tensor:
+        """Zero the dummy matrices, padding rows and unused columns of an owner's P or of a shard's W."""
+        if factor.is_meta:
+            return factor
+        return torch.where(
+            _mark_real_elements(self.stack, self.worker, self.rank, part, factor), factor, 0
+        ).contiguous()
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:

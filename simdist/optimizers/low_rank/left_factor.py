@@ -2,26 +2,34 @@
 
 All three methods give the same columns up to sign, and the signs cancel in the update because the other factor's
 columns flip with them. They differ in GPU speed, rounding error and recorded compute cost.
+
+Replicas that exchange factors send each real matrix's P once, even if the owners do not divide the matrices evenly:
+
+- Shards then each average a slice of every P, and an all-to-all among them brings the slices to the owners.
+- Unsharded replicas all-reduce the matrices that are left over, and each orthonormalizes these. With ``mesh.one_hop``,
+  two replicas treat all matrices in this way, which saves the wait for U.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, triangular_solve_cost
 from simdist.linalg.meta_tensor_branching import decide
 from simdist.linalg.orthonormalize import orthonormalize
 from simdist.linalg.sketched_qr import cholesky_q, sketch_rows, sketched_qr
-from simdist.linalg.zero_padding import skip_padding
+from simdist.linalg.zero_padding import pad_batch, skip_padding
 from simdist.optimizers.base import Stack
 from simdist.optimizers.cost_accounting import record_compute
-from simdist.program import Worker
+from simdist.optimizers.low_rank.factor_exchange import FactorExchange
+from simdist.optimizers.real_matrices import count_sent_matrices, gather_from_replicas
+from simdist.program import Worker, together
 from simdist.program.random import normal
 
 LeftFactorName = Literal["householder", "rcqr", "cqr"]
@@ -73,39 +81,108 @@ async def compute_left_factor(
     worker: Worker,
     method: LeftFactorName,
     warmup: int,
-    exchange: Callable[[str, Tensor], Awaitable[tuple[Tensor, Tensor]]] | None = None,
+    exchange: FactorExchange | None = None,
 ) -> Tensor:
     """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M.
 
     Args:
+        compressed: whether each replica has its own M, so that P must be averaged over them.
         exchange: averages P over replicas in a codec. They then repeat the QR, because an encoded U is not orthonormal.
     """
-    replicas, shards = worker.mesh.replicas, worker.mesh.shards
-    repeats_qr = exchange is not None or (compressed and replicas.one_hop)
-    owners = shards if shards.size > 1 or repeats_qr else replicas
-    # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
-    term = partial(_partial_p, len(stack.names))
-    if shards.size > 1:
-        # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
-        p = await shards.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, part="P")
-        if exchange is not None:
-            p, _ = await exchange("P", p)
-        elif compressed:
-            p = await replicas.mean(p, part="P")
-    elif exchange is not None:
-        p, _ = await exchange("P", term(m, state.basis))
-    elif repeats_qr:
-        p = await replicas.mean(worker.ops.lazily(term, m, state.basis), part="P")
-    elif compressed:
-        p = await replicas.reduce_scatter(worker.ops.lazily(term, m, state.basis), dim=-3, mean=True, part="P")
-    else:
-        p = replicas.share(term(m, state.basis), dim=-3)
-    # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
     step = int(state.step)
-    cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, stack.count // owners.size)
-    await record_compute(worker, "orth", p.dtype, *cost)
-    u: Tensor = await owners.all_gather(make_left_factor(p, method, worker.seed, step, warmup), dim=-3, part="P")
-    return u
+
+    async def orthonormalize_owned(p: Tensor) -> Tensor:
+        cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])
+        await record_compute(worker, "orth", p.dtype, *cost)
+        return make_left_factor(p, method, worker.seed, step, warmup)
+
+    # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
+    term = _PartialProduct(worker, len(stack.names), m, state.basis)
+    # Step 3: each owner orthonormalizes its matrices, then U is all-gathered over the owners.
+    if worker.mesh.shards.size > 1:
+        p = await _reduce_to_shards(stack, term, compressed, exchange)
+        u: Tensor = await worker.mesh.shards.all_gather(await orthonormalize_owned(p), dim=-3, part="P")
+        return u
+    count = count_sent_matrices(stack, worker)
+    if exchange is not None:
+        p, _ = await exchange.send("P", term.compute().narrow(-3, 0, count))
+        p = exchange.clear_padding("P", pad_batch(p, -3, stack.count)).narrow(-3, 0, count)
+        return pad_batch(await orthonormalize_owned(p), -3, stack.count)
+    if compressed:
+        return pad_batch(await _average_among_replicas(term, count, orthonormalize_owned), -3, stack.count)
+    owned = await orthonormalize_owned(worker.mesh.replicas.share(term.compute(), dim=-3))
+    return await gather_from_replicas(owned, count, worker, "P")
+
+
+class _PartialProduct(NamedTuple):
+    """This worker's term of P, ``[..., matrices, n, r]``, for a stack with ``filled`` matrices before its padding."""
+
+    worker: Worker
+    filled: int
+    m: Tensor
+    basis: Tensor
+
+    def compute(self) -> Tensor:
+        return _partial_p(self.filled, self.m, self.basis)
+
+    def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
+        """Return ``arrange(self.compute())`` as the input of one collective."""
+        filled = self.filled
+        return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
+
+
+async def _reduce_to_shards(
+    stack: Stack, term: _PartialProduct, compressed: bool, exchange: FactorExchange | None
+) -> Tensor:
+    """Return the whole P of the matrices that this shard owns, summed over shards and averaged over replicas."""
+    mesh = term.worker.mesh
+
+    async def average(p: Tensor) -> Tensor:
+        if exchange is not None:
+            return (await exchange.send("P", p))[0]
+        mean: Tensor = await mesh.replicas.mean(p, part="P") if compressed else p
+        return mean
+
+    count = count_sent_matrices(stack, term.worker)
+    if count == stack.count or not compressed:
+        # Reduce-scatter first, so that only its owner averages each P over replicas, as in microsoft/dion.
+        p = await average(await mesh.shards.reduce_scatter(term.defer(), dim=-3, part="P"))
+    else:
+        keeps_columns = exchange is not None and exchange.needs_columns
+        n = stack.shape[1]
+        rank = term.basis.shape[-1]
+
+        def arrange(p: Tensor) -> Tensor:
+            rows = p.narrow(-3, 0, count) if keeps_columns else p.narrow(-3, 0, count).mT.flatten(-2).unsqueeze(-1)
+            return pad(rows, (0, 0, 0, -rows.shape[-2] % mesh.shards.size))
+
+        slices = await average(await mesh.shards.reduce_scatter(term.defer(arrange), dim=-2, part="P"))
+        rows = await mesh.shards.all_to_all(pad_batch(slices, -3, stack.count), split_dim=-3, concat_dim=-2, part="P")
+        p = rows[..., :n, :] if keeps_columns else rows[..., : n * rank, 0].unflatten(-1, (rank, n)).mT
+        p = p.contiguous()
+    return p if exchange is None else exchange.clear_padding("P", p)
+
+
+async def _average_among_replicas(
+    term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
+) -> Tensor:
+    """Return U for the first ``count`` matrices of unsharded replicas, which divide as many as they can."""
+    replicas = term.worker.mesh.replicas
+    divided = 0 if replicas.one_hop else count - count % replicas.size
+
+    async def divide() -> Tensor:
+        terms = term.defer(lambda p: p.narrow(-3, 0, divided))
+        p = await replicas.reduce_scatter(terms, dim=-3, mean=True, part="P")
+        u: Tensor = await replicas.all_gather(await orthonormalize_owned(p), dim=-3, part="P")
+        return u
+
+    async def repeat() -> Tensor:
+        terms = term.defer(lambda p: p.narrow(-3, divided, count - divided))
+        return await orthonormalize_owned(await replicas.mean(terms, part="P"))
+
+    if divided in (0, count):
+        return await (divide() if divided else repeat())
+    return torch.cat(await together(divide(), repeat()), -3)
 
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:

@@ -22,7 +22,8 @@ worker and matrix, with F shards, N replicas, b bytes per factor element and rin
 
 - Shards: reduce-scatter P and all-gather U, ``2 ring(F) n r b``, plus the right factor's communication.
 - Replicas that exchange factors: average the owned P and the local W, ``2 ring(N) (n/F + m/F) r b``, instead of the
-  gradient. Without sharding, P is reduce-scattered and U all-gathered, for the same total.
+  gradient. Without sharding, P is reduce-scattered and U all-gathered, for the same total. This holds for any number
+  of matrices (see :mod:`~simdist.optimizers.low_rank.left_factor`).
 - Unsharded replicas that exchange gradients: each replica takes its share of P locally, and U is all-gathered,
   ``ring(N) n r b``. Replace n with the length of U's side; for Dion that is max(m, n).
 
@@ -53,13 +54,14 @@ from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank import tensor_parallel
 from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
-from simdist.optimizers.low_rank.factor_exchange import FactorExchangeSettings
+from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
 from simdist.optimizers.moments import MomentOrder
+from simdist.optimizers.real_matrices import average_matrices, average_products, count_sent_matrices
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Worker
@@ -373,7 +375,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return state._replace(buffer=skip_padding(self.plan().overwrite_residual, len(stack.names), terms))
         state = await self.feed_back(stack, worker, seen, state)
         if self._should_average_buffers(stack, int(state.step) + 1):
-            state = state._replace(buffer=await worker.mesh.replicas.mean(state.buffer, part="buffer"))
+            state = state._replace(buffer=await average_matrices(stack, state.buffer, worker, "buffer"))
         return state
 
     def multiplies_in(self, x: Tensor) -> torch.dtype:
@@ -396,7 +398,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         low_rank = state.basis.shape[-1]
         choice = self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
-        setting = FactorContext(choice, StackLayout(m, n, stack.count, worker))
+        setting = FactorContext(choice, StackLayout(m, n, stack.count, worker, count_sent_matrices(stack, worker)))
         right = RIGHT_FACTORS[choice.right_factor]
         cost = right.cost(stack.rows, low_rank, setting)
         dtype = accumulated.dtype
@@ -409,7 +411,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
         exchange = None
         if compressed and self._encodes_factors:
-            exchange = partial(self._average_factor, stack, worker, int(state.step), self.get_rank(state))
+            exchange = FactorExchange(self, stack, worker, int(state.step), self.get_rank(state))
         u = await compute_left_factor(
             stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup, exchange
         )
@@ -418,9 +420,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         project = partial(_project, len(stack.names))
         sent = None
         if exchange is not None:
-            w, sent = await exchange("W", project(accumulated, u))
+            w, sent = await exchange.average_right(project(accumulated, u))
         elif compressed:
-            w = await worker.mesh.replicas.mean(worker.ops.lazily(project, accumulated, u), part="W")
+            w = await average_products(stack, project, (accumulated, u), worker, "W")
         else:
             w = project(accumulated, u)
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).

@@ -37,12 +37,16 @@ ORTHOGONALITY_TOLERANCE = 1e-5
 
 
 class StackLayout(NamedTuple):
-    """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle."""
+    """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle.
+
+    ``sent`` is the number of leading matrices that replicas exchange, or None for all.
+    """
 
     m: int
     n: int
     matrices: int
     worker: Worker
+    sent: int | None = None
 
     @property
     def shards(self) -> Axis:

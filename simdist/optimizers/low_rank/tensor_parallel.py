@@ -13,7 +13,7 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, it sends 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -21,7 +21,9 @@ from torch import Tensor
 from simdist.exchange.partial_sums import average_partial_sums
 from simdist.linalg.costs import matmul_cost
 from simdist.linalg.sketched_qr import sketch_rows
+from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.cost_accounting import record_compute
+from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, left_factor_cost
 from simdist.optimizers.low_rank.right_factor import (
     RIGHT_FACTORS,
@@ -31,6 +33,7 @@ from simdist.optimizers.low_rank.right_factor import (
 )
 from simdist.optimizers.low_rank.sharded_qr import StackLayout, to_statistic_dtype
 from simdist.optimizers.low_rank.variant import LowRankVariant
+from simdist.optimizers.real_matrices import count_sent_matrices
 from simdist.optimizers.stack import Stack
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import Axis, MeshShape, Worker
@@ -45,9 +48,6 @@ class LowRankRule(Protocol):
     def cqr_warmup(self) -> int: ...
     @property
     def _encodes_factors(self) -> bool: ...
-    async def _average_factor(
-        self, stack: Stack, worker: Worker, step: int, rank: int | Tensor, part: str, factor: Tensor
-    ) -> tuple[Tensor, Tensor]: ...
     def plan(self) -> LowRankVariant: ...
     def low_rank(self, shape: tuple[int, ...]) -> int: ...
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool: ...
@@ -68,16 +68,18 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     matmul = matmul_cost(stack.rows, rank, x.shape[-1], stack.count)
     dtype = rule.multiplies_in(x)
     step = int(state.step)
+    count = count_sent_matrices(stack, worker) if replicas.size > 1 else stack.count
 
     async def average(term: Tensor, axis: Axis, part: str) -> Tensor:
         async def encode(chunk: Tensor) -> Tensor:
-            messages = -(-stack.count // axis.size)
+            messages = -(-count // axis.size)
             factor = chunk.new_empty(messages, -(-chunk.numel() // messages), 1)
-            await rule._average_factor(stack, worker, step, rank, part, factor)
+            await FactorExchange(cast("FactorExchangeSettings", rule), stack, worker, step, rank).send(part, factor)
             return chunk
 
         is_encoded = rule._encodes_factors and replicas.size > 1
-        return await average_partial_sums(term, 3, [axis], replicas, part, encode if is_encoded else None)
+        mean = await average_partial_sums(term[:count], 3, [axis], replicas, part, encode if is_encoded else None)
+        return pad_batch(mean, -3, stack.count)
 
     basis = (await tensor.all_gather(state.basis.to(x.dtype), -1, part="V"))[..., :rank]
     await record_compute(worker, "P", dtype, matmul)
@@ -99,7 +101,7 @@ async def simulate_step(rule: LowRankRule, stack: Stack, x: Tensor, state: Any, 
     # The elementwise update counts the memory traffic of these two.
     await record_compute(worker, "factors", dtype, *[replace(matmul, numbers=0.0)] * 2)
     if rule._should_average_buffers(stack, step + 1):
-        await replicas.mean(x, part="buffer")
+        await replicas.mean(x[:count], part="buffer")
     return state._replace(step=state.step + 1)
 
 

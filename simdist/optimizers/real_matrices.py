@@ -1,0 +1,59 @@
+"""Collectives between replicas that leave out the all-zero matrices with which a stack is padded.
+
+A stack is padded so that its owners hold equally many matrices. With many owners, the padding can exceed the real
+matrices several times over, which is cheap within a replica but not on the links between replicas. With
+``mesh.send_padding``, these functions send it all the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from simdist.linalg.zero_padding import pad_batch
+from simdist.optimizers.stack import Stack
+from simdist.program import Worker, together
+from simdist.program.transfer_labels import Wire
+
+
+def count_sent_matrices(stack: Stack, worker: Worker) -> int:
+    """Return how many leading entries of the stack the replicas exchange."""
+    return stack.count if worker.mesh.replicas.label.options.sends_padding else len(stack.names)
+
+
+async def average_matrices(
+    stack: Stack, x: Tensor, worker: Worker, part: str, wire: Wire | None = None, dim: int = -3
+) -> Tensor:
+    """Return the mean over replicas of ``x``, whose dimension ``dim`` has an entry for each of the stack's."""
+    sent = x.narrow(dim, 0, count_sent_matrices(stack, worker))
+    return pad_batch(await worker.mesh.replicas.mean(sent, part=part, wire=wire), dim, stack.count)
+
+
+async def average_products(
+    stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
+) -> Tensor:
+    """Return :func:`average_matrices` of ``multiply(*operands)``, which a stacked engine computes in parts."""
+    count = count_sent_matrices(stack, worker)
+    products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)
+    return pad_batch(await worker.mesh.replicas.mean(products, part=part), -3, stack.count)
+
+
+async def gather_from_replicas(
+    owned: Tensor, count: int, worker: Worker, part: str, wire: Wire | None = None
+) -> Tensor:
+    """All-gather the matrices ``[..., matrices, rows, cols]`` that the replicas own, sending only the first ``count``.
+
+    An all-gather takes equal parts, so the owners broadcast theirs instead if some have fewer than others.
+    """
+    replicas = worker.mesh.replicas
+    each = owned.shape[-3]
+    if count == each * replicas.size:
+        whole: Tensor = await replicas.all_gather(owned, dim=-3, part=part, wire=wire)
+        return whole
+    sizes = [min(each, count - first) for first in range(0, count, each)]
+    parts = await together(
+        *(replicas.broadcast(owned.narrow(-3, 0, size), root, part=part, wire=wire) for root, size in enumerate(sizes))
+    )
+    return pad_batch(torch.cat(parts, -3), -3, each * replicas.size)
