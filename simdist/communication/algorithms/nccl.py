@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
@@ -31,6 +31,7 @@ from simdist.communication.algorithms.pipelining import Edges, Floats, Stream
 from simdist.communication.algorithms.ring import MultiChannelRing, Ring
 from simdist.communication.algorithms.transfers import BoolArray
 from simdist.compat.keys import NcclAliases
+from simdist.units import Bytes
 
 #: Number of peers per rank sampled to time an all-to-all, and the golden-ratio increment that spreads them.
 _MAX_OFFSETS, _GOLDEN = 63, (5**0.5 - 1) / 2
@@ -65,6 +66,8 @@ class Nccl(Collectives, NcclAliases):
         protocol: forces ``simple``, ``ll128`` or ``ll`` for rings and trees, like NCCL_PROTO; ``any`` selects as NCCL
             does.
         nvls: whether NVLink switches may perform reductions (NCCL_NVLS_ENABLE).
+        buffer: bytes in flight per connection (NCCL_BUFFSIZE). Like ``network.window``, it caps what a long link
+            carries per round trip, so raise both.
     """
 
     name: ClassVar[str] = "nccl"
@@ -74,6 +77,7 @@ class Nccl(Collectives, NcclAliases):
     algorithm: Literal["any", "ring", "tree", "nvls"] = "any"
     protocol: Literal["any", "simple", "ll128", "ll"] = "any"
     nvls: bool = True
+    buffer: Bytes = NCCL_BUFFER_BYTES
 
     def choose(
         self, op: str, payload_bytes: int, group: GroupShape, root: int, seconds: Callable[[Plan], float]
@@ -90,19 +94,20 @@ class Nccl(Collectives, NcclAliases):
         if group.members == 1:
             return [Ring()]
         if op == "all_to_all":
-            return [NcclAllToAll(servers=group.servers, cards=group.cards, gpu=self.gpu)]
-        servers, cards, gpu, cpu = group.servers, group.cards, self.gpu, self.cpu
+            return [NcclAllToAll(servers=group.servers, cards=group.cards, gpu=self.gpu, buffer=self.buffer)]
+        servers = group.servers
+        cards = group.cards
+        gpu = self.gpu
+        shared: dict[str, Any] = {"cards": cards, "gpu": gpu, "cpu": self.cpu, "buffer": self.buffer}
         protocols = PROTOCOLS.get(self.protocol, (SIMPLE, LL128, LL))
-        rings = [NcclRing(servers=servers, cards=cards, protocol=protocol, gpu=gpu, cpu=cpu) for protocol in protocols]
+        rings = [NcclRing(servers=servers, protocol=protocol, **shared) for protocol in protocols]
         candidates: dict[str, Sequence[Plan]] = {"ring": rings}
         if op == "all_reduce":
-            candidates["tree"] = [
-                NcclTree(homes=servers, cards=cards, protocol=protocol, gpu=gpu, cpu=cpu) for protocol in protocols
-            ]
+            candidates["tree"] = [NcclTree(homes=servers, protocol=protocol, **shared) for protocol in protocols]
             if self.nvls and gpu in NVLS_EFFICIENCY and _supports_nvls(servers, cards):
                 candidates["nvls"] = [Nvls(servers=servers, gpu=gpu)]
         elif op != "broadcast" and not servers and SIMPLE in protocols:
-            candidates["pat"] = [NcclPat(gpu=gpu)]
+            candidates["pat"] = [NcclPat(gpu=gpu, buffer=self.buffer)]
         forced = candidates.get(self.algorithm) if op == "all_reduce" else None
         return [plan for variants in ([forced] if forced else candidates.values()) for plan in variants]
 
@@ -112,7 +117,7 @@ class NcclRing(MultiChannelRing):
 
     Attributes:
         protocol: 0 for LL, 1 for LL128, 2 for Simple.
-        gpu, cpu: see :class:`Nccl`.
+        gpu, cpu, buffer: see :class:`Nccl`.
         far: whether to include the network's latency. True for timing, False for algorithm selection.
     """
 
@@ -120,6 +125,7 @@ class NcclRing(MultiChannelRing):
     gpu: Gpu
     cpu: Cpu = "intel"
     far: bool = True
+    buffer: int = NCCL_BUFFER_BYTES
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op == "all_to_all":
@@ -132,9 +138,7 @@ class NcclRing(MultiChannelRing):
             return group.ring_seconds(op, self.protocol, payload_bytes, transfer_seconds, hops)
 
         # NCCL duplicates each ring that its search finds (src/graph/connect.cc).
-        return Stream(
-            edges, self.bytes_per_edge(op, payload_bytes, members), seconds, NCCL_BUFFER_BYTES, 2, not self.far
-        )
+        return Stream(edges, self.bytes_per_edge(op, payload_bytes, members), seconds, self.buffer, 2, not self.far)
 
 
 class NcclTree(DoubleBinaryTree):
@@ -144,6 +148,7 @@ class NcclTree(DoubleBinaryTree):
     gpu: Gpu
     cpu: Cpu = "intel"
     far: bool = True
+    buffer: int = NCCL_BUFFER_BYTES
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         base = super().stream(op, payload_bytes, members, root)
@@ -155,7 +160,7 @@ class NcclTree(DoubleBinaryTree):
             hops = HopLatencies.from_edges(latency, _inter_server_mask(edges, self.homes), known=self.far)
             return group.tree_seconds(self.protocol, payload_bytes, transfer_seconds, hops, choosing=not self.far)
 
-        return base._replace(seconds=seconds, window=NCCL_BUFFER_BYTES, as_known=not self.far)
+        return base._replace(seconds=seconds, window=self.buffer, as_known=not self.far)
 
 
 class NcclPat(Bruck):
@@ -167,6 +172,7 @@ class NcclPat(Bruck):
 
     gpu: Gpu
     far: bool = True
+    buffer: int = NCCL_BUFFER_BYTES
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op not in ("all_gather", "reduce_scatter"):
@@ -181,7 +187,7 @@ class NcclPat(Bruck):
             )
 
         size = -(-payload_bytes * (members - 1) // (members * tree_depth(members)))
-        return Stream(edges, size, seconds, NCCL_BUFFER_BYTES, 2, not self.far)
+        return Stream(edges, size, seconds, self.buffer, 2, not self.far)
 
 
 class NcclAllToAll(Direct):
@@ -190,6 +196,7 @@ class NcclAllToAll(Direct):
     servers: tuple[int, ...]
     cards: tuple[int, ...]
     gpu: Gpu
+    buffer: int = NCCL_BUFFER_BYTES
 
     def stream(self, op: str, payload_bytes: int, members: int, root: int) -> Stream | None:
         if op != "all_to_all":
@@ -202,7 +209,7 @@ class NcclAllToAll(Direct):
                 transfer_seconds, HopLatencies.from_edges(latency, _inter_server_mask(edges, self.servers), known=True)
             )
 
-        return Stream(edges, -(-payload_bytes * (members - 1) // (members * len(shifts))), seconds, NCCL_BUFFER_BYTES)
+        return Stream(edges, -(-payload_bytes * (members - 1) // (members * len(shifts))), seconds, self.buffer)
 
 
 def _supports_nvls(servers: tuple[int, ...], cards: tuple[int, ...]) -> bool:

@@ -21,7 +21,7 @@ Cpu: TypeAlias = Literal["intel", "amd"]
 
 LL, LL128, SIMPLE = range(3)
 
-#: Maximum bytes in flight per connection (DEFAULT_BUFFSIZE in src/init.cc, divided into NCCL_STEPS slots).
+#: The default bytes in flight per connection (DEFAULT_BUFFSIZE in src/init.cc, divided into NCCL_STEPS slots).
 NCCL_BUFFER_BYTES = 4 * 2**20
 #: baseLatencies
 _BASE = {"tree": (6.8, 14.0, 8.4), "ring": (6.6, 14.0, 8.4), "pat": (8.0, 8.0, 8.0)}

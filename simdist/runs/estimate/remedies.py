@@ -7,8 +7,10 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from simdist.compat.keys import format_call
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import scale_rates
+from simdist.registry import parse_call
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache
 from simdist.runs.estimate.core import plan as estimate_run
 from simdist.runs.estimate.memory_fit import change_plan
@@ -58,13 +60,14 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
     scenario, bottleneck = plan.scenario, plan.bottleneck
     if bottleneck.limit == "compute":
         return
-    if bottleneck.limit == "window":
-        yield {"network.window": "1GiB"}
+    if bottleneck.limit in ("window", "buffer"):
+        window = {"network.window": "1GiB"} if bottleneck.limit == "window" else {}
+        yield window | (_enlarge_buffer(scenario) if bottleneck.has_buffers or not window else {})
     if bottleneck.limit != "waiting" and bottleneck.traffic:
         largest = bottleneck.traffic[0]
         if largest.axis in ("shards", "expert_shards", "experts"):
             yield from _list_smaller_shard_groups(scenario)
-        if bottleneck.limit != "latency" or bottleneck.has_buffers:
+        if bottleneck.limit != "latency":
             yield from _list_smaller_messages(scenario, largest.purpose, largest.axis)
         if isinstance(every := getattr(scenario.schedule, "every", None), int) and scenario.lockstep:
             yield {"schedule.every": _FACTOR * every}
@@ -73,6 +76,11 @@ def _list_changes(plan: RunEstimate) -> Iterator[dict[str, Any]]:
     yield {"accumulate": _FACTOR * scenario.accumulate}
     if bottleneck.limit == "bandwidth":
         yield from _list_faster_links(scenario, bottleneck)
+
+
+def _enlarge_buffer(scenario: Scenario) -> dict[str, Any]:
+    name, settings = parse_call("collectives", scenario.network.collectives)
+    return {"network.collectives": format_call(name, {**settings, "buffer": "64MiB"})}
 
 
 def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:

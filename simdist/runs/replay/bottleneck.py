@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-Limit = Literal["compute", "bandwidth", "window", "latency", "waiting"]
+Limit = Literal["compute", "bandwidth", "window", "buffer", "latency", "waiting"]
 
 #: Tensors with less than this fraction of a link's bytes are not listed.
 MIN_TRAFFIC_FRACTION = 0.05
 #: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
 _NAME_TAIL = re.compile(r"(?<=\.)\d+([.:].*)?$|:.*$")
-_LABELS = {"window": "TCP window", "waiting": "idle workers"}
+_LABELS = {"window": "TCP window", "buffer": "NCCL buffer", "waiting": "idle workers"}
 
 
 class Traffic(NamedTuple):
@@ -60,8 +60,8 @@ class Bottleneck:
     """What limits the step time.
 
     Attributes:
-        limit: ``compute``; the ``bandwidth`` of a link; the TCP ``window``; ``latency``; or ``waiting`` for other
-            workers, as in pipeline bubbles.
+        limit: ``compute``; the ``bandwidth`` of a link; the TCP ``window``; NCCL's ``buffer``; ``latency``; or
+            ``waiting`` for other workers, as in pipeline bubbles.
         link: the network setting that gives the rate of the limiting links, or else of the slowest links in use. None
             if no such link carries traffic.
         size: bytes per step on these links, summed over workers.
@@ -71,8 +71,7 @@ class Bottleneck:
         shares: by limit, the fraction of the step that it takes. A limit that had no need to be measured is absent.
             With overlap, the shares may sum to more than 1.
         latency: set if latency is the limit or takes a large share besides.
-        has_buffers: whether a library's buffers, such as NCCL's, cap each connection per round trip and cause most of
-            the limit's share. They count as ``window`` if that is tighter still, and otherwise as ``latency``.
+        has_buffers: whether the limit is the window, but NCCL's buffer would keep most of its share.
     """
 
     limit: Limit
@@ -105,8 +104,7 @@ class Bottleneck:
         head = f"Bottleneck {where}".rstrip()
         sentences = [f"{head}: {self.cause}, {self.shares[self.limit]:.0%} of the step."]
         if self.has_buffers:
-            verb = "would then cap" if self.limit == "window" else "cap"
-            sentences.append(f"The buffers of network.collectives {verb} the bytes per round trip.")
+            sentences.append(f"The next limit is {self._name('buffer')}.")
         if self.latency is not None:
             share = f"L{self._name('latency')[1:]} takes {self.shares['latency']:.0%}: "
             sentences.append(f"{share * (self.limit != 'latency')}{self.latency.describe_transfers()}.")
@@ -141,6 +139,7 @@ class Bottleneck:
             "compute": "compute",
             "bandwidth": f"the links of {self.link_text}",
             "window": "the TCP window (network.window, the bytes in flight per connection)",
+            "buffer": "NCCL's buffer (network.collectives=nccl(buffer=SIZE), the bytes in flight per connection)",
             "latency": f"latency ({self.latency.text})" if self.latency and self.latency.text else "latency",
             "waiting": "workers waiting for each other, in pipeline bubbles or for slower workers",
         }[limit]

@@ -55,7 +55,7 @@ _MIN_SAVING = 1e-3
 #: How many of the lowest rates of directions and sites are lifted in turn.
 _MAX_RATES = 4
 #: The savings that are not those of a link rate, in the order in which they win a tie.
-_OTHER_LIMITS: tuple[Limit, ...] = ("window", "latency", "waiting")
+_OTHER_LIMITS: tuple[Limit, ...] = ("window", "buffer", "latency", "waiting")
 _NO_DELAY = Route((), 0.0)
 
 
@@ -196,7 +196,7 @@ class _Search:
         keys, rate = self._find_limiting_rate(link, limit == "bandwidth")
         text = describe_links(self._topology, self._conditions.workers, keys, rate)
         text += " with network.outages" * bool(self._topology.outages)
-        has_buffers = self._has_buffers and (limit == "window" if "window" in savings else latency is not None)
+        has_buffers = self._has_buffers and limit == "window"
         return Bottleneck(limit, keys[0], sizes.total() / steps, traffic, rate, text, shares, latency, has_buffers)
 
     def _lift_constraints(self) -> None:
@@ -244,7 +244,7 @@ class _Search:
         by_setting = self._measure(RelaxedNetwork(wider, self._all_links), "wider window") - limited
         self._has_buffers = by_setting < (self._save(self._all_links, has_windows=False) - limited) / 2
         if self._has_buffers and by_setting <= _MIN_SAVING:
-            self._savings["latency"] = self._savings.get("latency", 0.0) + self._savings.pop("window")
+            self._savings["buffer"] = self._savings.pop("window")
 
     @cached_property
     def _has_windows(self) -> bool:
@@ -339,7 +339,7 @@ class _Search:
             if not (delayed := self._select_delayed(waiting, delays)):
                 continue
             saving = self._measure(RelaxedNetwork(self._network, delays=delays), ("without", key))
-            if saving + _MIN_SAVING >= (self._lift_latency() if self._has_buffers else self._savings["latency"]) / 2:
+            if saving + _MIN_SAVING >= self._savings["latency"] / 2:
                 setting = key
                 waiting = delayed
                 break

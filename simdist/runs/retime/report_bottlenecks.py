@@ -20,6 +20,11 @@ from simdist.scenario.timing_config import Conditions
 
 #: Of an event-driven run with more waves over all workers, only the first cycles are searched.
 _MAX_WHOLE_WAVES = 2_000
+#: By limit, what caps a connection's bytes in flight, and the setting that lifts it.
+_CONNECTION_LIMITS = {
+    "window": ("the TCP window", "network.window=1GB"),
+    "buffer": ("NCCL's buffer", "'network.collectives=nccl(buffer=64MiB)'"),
+}
 
 
 def add_bottlenecks(comparison: Comparison) -> Comparison:
@@ -37,11 +42,12 @@ def add_bottlenecks(comparison: Comparison) -> Comparison:
             found[label] = {name: finder.find(override(settings, change)) for name, change in changes.items()}
     highest = [*changes][-1]
     notes = [*comparison.notes]
-    if limited := [label for label, by_network in found.items() if by_network[highest].limit == "window"]:
-        notes.append(
-            f"At the highest bandwidth, the TCP window limits {join_labels(limited)}. For tuned connections, add "
-            "--retime network.window=1GB."
-        )
+    for limit, (cause, setting) in _CONNECTION_LIMITS.items():
+        if limited := [label for label, by_network in found.items() if by_network[highest].limit == limit]:
+            notes.append(
+                f"At the highest bandwidth, {cause} limits {join_labels(limited)}. For tuned connections, add "
+                f"--retime {setting}."
+            )
     return replace(comparison, bottlenecks=found, notes=notes)
 
 

@@ -135,12 +135,21 @@ def test_the_tighter_of_window_and_link_rate_gets_their_joint_share(cap, limit):
     assert (found.latency, found.has_buffers) == (None, False)
 
 
-@pytest.mark.parametrize(("window", "limit"), [(None, "window"), ("1GB", "latency")])
+@pytest.mark.parametrize(("window", "limit"), [(None, "window"), ("1GB", "buffer")])
 def test_nccl_buffers_are_named_if_a_larger_window_would_not_be_enough(window, limit):
     conditions = build_conditions({"bandwidth": 1e11, "latency": "15ms", "collectives": "nccl", "window": window})
     found = find([(compute(1.0), all_reduce(1000 * MB))], conditions)
-    assert (found.limit, found.has_buffers) == (limit, True)
-    assert "buffers" in found.describe()
+    assert (found.limit, found.has_buffers) == (limit, limit == "window")
+    assert "nccl(buffer=" in found.describe()
+
+
+def test_a_larger_nccl_buffer_carries_proportionally_more_per_round_trip():
+    # Two connections each hold one buffer per round trip of 60 ms, so 1000 MB take 60 ms x 1000 MB / (2 x buffer).
+    for buffer in (4 * 2**20, 16 * 2**20):
+        collectives = f"nccl(algorithm=ring, protocol=simple, buffer={buffer})"
+        network = {"bandwidth": 1e12, "latency": "15ms", "collectives": collectives, "window": "1GB"}
+        seconds = replay(open_recording([((all_reduce(1000 * MB),),)]), build_conditions(network)).seconds
+        assert seconds == pytest.approx(0.06 * 1000 * MB / (2 * buffer), rel=0.02)
 
 
 def test_two_equal_limits_do_not_pass_their_share_to_a_slower_link_with_little_traffic():
