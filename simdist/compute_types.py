@@ -82,6 +82,30 @@ class GradientReadiness:
     registered: int = 0
 
 
+@dataclass(frozen=True)
+class Scope:
+    """The parameters that an operation works on. It depends only on their gradients and on earlier work on them.
+
+    Attributes:
+        parameters: the index of each in the model.
+        units: the FSDP unit of each.
+        grain: the fewest parameters for which the operation can run on its own. If that is not all of them, they are
+            equally large.
+        owners: the number of workers that divide the parameters, each computing for its share at the same time.
+        is_batched: whether a computation launches its kernels once for all parameters, instead of once for each.
+    """
+
+    parameters: tuple[int, ...]
+    units: tuple[str, ...]
+    grain: int
+    owners: int = 1
+    is_batched: bool = True
+
+    def __hash__(self) -> int:
+        # Every request of a step is hashed, and a scope can span thousands of parameters.
+        return hash((self.parameters[0], len(self.parameters), self.grain, self.owners, self.is_batched))
+
+
 #: Activation checkpointing mode. A unit saves all activations (``none``), the outputs of attention and of every second
 #: matmul (``selective``), or only its input (``full``).
 Checkpointing: TypeAlias = Literal["none", "selective", "full"]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from simdist.compute_types import GradientReadiness, PassOperators
+from simdist.compute_types import GradientReadiness, PassOperators, Scope
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,7 @@ class ComputeOp:
         method: name of the run's optimizer if the operation is part of its update; otherwise empty.
         numbers: number of elements encoded, decoded or compressed; 0 for other computations.
         operators: for a forward or backward pass, its operators by kind; None if only its FLOPs are known.
+        scope: the parameters that it works on, or None if it may depend on all earlier operations.
     """
 
     flops: float
@@ -43,6 +44,7 @@ class ComputeOp:
     method: str = ""
     numbers: int = 0
     operators: PassOperators | None = None
+    scope: Scope | None = None
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,7 @@ class CollectiveOp:
         number_bytes: bytes per element of those gradients before encoding.
         then: the second collective of a two-stage reduction. Set only in the logs of asynchronous runs; synchronous
             steps list it as a separate, later operation.
+        scope: as for :class:`ComputeOp`.
     """
 
     op: str
@@ -79,6 +82,7 @@ class CollectiveOp:
     gradients: tuple[GradientReadiness, ...] = ()
     number_bytes: int = 0
     then: CollectiveOp | None = None
+    scope: Scope | None = None
 
 
 @dataclass(frozen=True)

@@ -111,6 +111,7 @@ def describe_local(request: Request) -> ComputeOp | SleepOp:
             label.method,
             request.numbers,
             request.operators,
+            label.scope,
         )
     if isinstance(request, Sleep):
         return SleepOp(request.seconds)

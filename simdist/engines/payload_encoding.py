@@ -266,6 +266,7 @@ class RequestCodec:
                 coding_op(decode, "decode", label.tensor, codec_label),
                 gradients,
                 sent.dtype.itemsize if gradients else 0,
+                scope=label.scope,
             )
             for phase, (encode, decode) in zip(phases, phase_costs(self.codec, request, sent, self.passes), strict=True)
         )

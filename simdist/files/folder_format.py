@@ -14,7 +14,7 @@ from typing import Any
 from simdist.errors import InputError
 
 #: Increase this when an earlier release would misread a new folder.
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 
 
 class NewerFormatError(InputError):

@@ -30,6 +30,7 @@ class Cost:
         work: kind of arithmetic, such as matmul, factorization or elementwise.
         kernels: kernel launches.
         format: dtype of the arithmetic; "" means the dtype of the algorithm's input.
+        is_batched: whether the kernels are launched once for a batch of matrices, instead of once for each.
     """
 
     flops: float
@@ -37,6 +38,7 @@ class Cost:
     work: OpClass = "products"
     kernels: int = 1
     format: MatmulDtype = ""
+    is_batched: bool = True
 
 
 def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
@@ -45,8 +47,12 @@ def merge_costs(costs: Iterable[Cost]) -> list[Cost]:
     for cost in costs:
         previous = totals.get((cost.work, cost.format))
         if previous is not None:
-            flops, numbers = previous.flops + cost.flops, previous.numbers + cost.numbers
-            cost = replace(cost, flops=flops, numbers=numbers, kernels=previous.kernels + cost.kernels)
+            cost = replace(
+                max(previous, cost, key=lambda one: one.kernels),
+                flops=previous.flops + cost.flops,
+                numbers=previous.numbers + cost.numbers,
+                kernels=previous.kernels + cost.kernels,
+            )
         totals[cost.work, cost.format] = cost
     return list(totals.values())
 
@@ -81,6 +87,7 @@ def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
         matrices * 3 * rows * columns,
         "factorisation",
         math.ceil(matrices) * (_QR_KERNELS + math.ceil(_QR_COLUMN * columns)),
+        is_batched=False,
     )
 
 
@@ -105,7 +112,9 @@ def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int =
 def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
     """Return the cost of a thin SVD with both factors, via QR: ``6 long short^2 + 20 short^3`` FLOPs per matrix."""
     short, flops = min(m, n), count_svd(m, n)
-    return Cost(matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short)
+    return Cost(
+        matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short, is_batched=False
+    )
 
 
 def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: float = 1) -> tuple[Cost, ...]:

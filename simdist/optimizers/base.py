@@ -143,6 +143,13 @@ class Rule(Settings, ABC):
         """Return the multiple to which the number of stacked parameters is padded with zero entries (1: no padding)."""
         return 1
 
+    def count_smallest_batch(self, stack: Stack) -> int:
+        """Return how many of the stack's entries :meth:`update` needs at once, to cost no more than their share.
+
+        ``overlap.policy: dataflow`` starts the update of so many as soon as their gradients are ready.
+        """
+        return 1 if self.elementwise else len(stack.names)
+
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         """Raise InputError if a parameter of this unsharded shape is unsupported, e.g. too small for the rank."""
 

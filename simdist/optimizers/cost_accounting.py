@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -29,7 +30,8 @@ async def record_compute(worker: Worker, what: str, dtype: torch.dtype, *costs: 
             from the simulated time).
     """
     for cost in costs:
-        await worker.compute(
+        scope = worker.scope if cost.is_batched or worker.scope is None else replace(worker.scope, is_batched=False)
+        await worker.with_scope(scope).compute(
             cost.flops,
             what,
             memory_bytes=cost.numbers * dtype.itemsize,

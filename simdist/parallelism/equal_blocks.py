@@ -56,7 +56,7 @@ async def share_requests(
     if results is None or summary is None:
         return await run()
     names = [piece.name for piece in pieces]
-    return await repeat_call(results, (key, _describe_pieces(worker, pieces), summary), names, run)
+    return await repeat_call(results, (key, _describe_pieces(worker, pieces), summary), names, worker.scope, run)
 
 
 def _describe_pieces(worker: Worker, pieces: Sequence[Piece]) -> Hashable:

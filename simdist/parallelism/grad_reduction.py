@@ -297,6 +297,8 @@ class Reduction:
             # A subgroup of one replica sends nothing, so it skips the method, as a mesh of one does.
             new |= zip(keys, states, strict=True)
             return {piece.name: x for piece, x in gradients.items()}
+        if axis == "replicas":
+            worker = self.layout.narrow_scope(worker, (piece.name for piece in gradients))
         method = self._method(axis, next(iter(gradients)))
         combine = partial(self._combine, axis, gradients, states, worker, step)
         if type(method).__module__.startswith("simdist."):  # a user's class may treat parameters by name

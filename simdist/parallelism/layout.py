@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from simdist.compute_types import GradientReadiness
+from simdist.compute_types import GradientReadiness, Scope
 from simdist.errors import InputError
 from simdist.optimizers.base import Rule
 from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_front, stacks
@@ -125,6 +125,36 @@ class Layout:
             for buffer in unit_layout.buffers
             if mesh.shards == 1 and not self.syncs_once
         }
+        self._places = {param.name: (index, unit) for index, (unit, param) in enumerate(_list_params(units))}
+        self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
+
+    def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
+        """Return ``worker`` for requests that depend only on the named parameters, if there are replicas to wait for.
+
+        Args:
+            grain: The fewest parameters for which the requests could be issued on their own; by default all.
+        """
+        if self.mesh.replicas == 1:
+            return worker
+        key = tuple(names), grain
+        if key not in self._scopes:
+            indices, units = zip(*map(self._places.__getitem__, key[0]), strict=True)
+            self._scopes[key] = Scope(indices, units, min(grain or len(indices), len(indices)))
+        return worker.with_scope(self._scopes[key])
+
+    def narrow_for_update(self, worker: Worker) -> Worker:
+        """Return ``worker`` with a scope that :meth:`narrow_to_stack` may narrow, unless the stacks are coupled."""
+        if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
+            return worker
+        return self.narrow_scope(worker, self._places)
+
+    def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
+        """Return ``worker`` for the optimizer's requests on one stack, given that of :meth:`narrow_for_update`."""
+        if worker.scope is None:
+            return worker
+        matrices = a.rule.count_smallest_batch(a.stack)
+        # A parameter may hold several matrices, or be one slice of a matrix.
+        return self.narrow_scope(worker, a.parameters, -(-matrices * len(a.parameters) // len(a.stack.names)))
 
     def _unit(self, unit: Unit, reshard: bool | None) -> UnitLayout:
         pieces = tuple(self._piece(param) for param in unit.params)
@@ -301,7 +331,8 @@ class Layout:
         """
         if all(piece.synced for piece in buffer):
             gradients = self._gradients.get(buffer, ())
-            mean = await worker.mesh.replicas.mean(flat, wire=buffer[0].wire, gradients=gradients)
+            replicas = self.narrow_scope(worker, (piece.name for piece in buffer)).mesh.replicas
+            mean = await replicas.mean(flat, wire=buffer[0].wire, gradients=gradients)
             return self.cut(buffer, mean, worker)
         values = self.cut(buffer, flat, worker)
         return values | await self.average(tuple(p for p in buffer if p.synced), values, worker)
@@ -311,7 +342,8 @@ class Layout:
         if not pieces or self.mesh.replicas == 1:
             return {}
         flat = share_between_blocks(worker, _join_shards)(pieces, values)
-        mean = await worker.mesh.replicas.mean(flat, wire=pieces[0].wire)
+        replicas = self.narrow_scope(worker, (piece.name for piece in pieces)).mesh.replicas
+        mean = await replicas.mean(flat, wire=pieces[0].wire)
         return share_between_blocks(worker, self._cut)(pieces, mean)
 
     async def reduce_usage_map(self, worker: Worker) -> None:
@@ -325,6 +357,10 @@ class Layout:
     def _cut(pieces: tuple[Piece, ...], flat: Tensor) -> Values:
         chunks = flat.split([p.size for p in pieces], -1)
         return {p.name: p.local(x) for p, x in zip(pieces, chunks, strict=True)}
+
+
+def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
+    return [(unit.name, param) for unit in units for param in unit.params]
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:

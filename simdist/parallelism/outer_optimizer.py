@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor
 
 from simdist.optimizers.cost_accounting import apply_update, prepare_updates
+from simdist.optimizers.param_groups import Assignment
 from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
@@ -93,8 +94,13 @@ class Outer:
         grads = self.layout.stack(mean)
         states = await prepare_updates(assignments, state.anchor, grads, state.outer, worker)
         rates = [scale * a.rule.lr * (matrix_scale if a.rule.by_matrix else 1.0) for a in assignments]
+        worker = self.layout.narrow_for_update(worker)
+
+        def label(a: Assignment) -> Worker:
+            return a.worker(self.layout.narrow_to_stack(worker, a)).labelled("optimizer", a.stack.title)
+
         updates = [
-            apply_update(a, x, grad, rule, lr, a.worker(worker).labelled("optimizer", a.stack.title))
+            apply_update(a, x, grad, rule, lr, label(a))
             for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
         results = await together(*updates)

@@ -143,6 +143,7 @@ class Replica(ReplicaEvaluation):
             gradient: Derives the gradient from further passes, in place of the job's own rules.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
+        gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
         return await self.apply_gradients(worker, state, gradients, step, hook, pipeline)
 
     async def compute_gradients(
@@ -221,6 +222,8 @@ class Replica(ReplicaEvaluation):
         # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
         gradients.losses.clear()
         loss, reached = summarize_losses(job, mean)
+        if gradients.is_separable and hook is None:
+            updater = self.layout.narrow_for_update(updater)
         closure = {"closure": gradients.closure} if gradients.closure else {}  # an override may lack the argument
         params, rules = await self.update(updater, state, reduced, reached, step, **closure)
         state = await self.advance_average(worker, state._replace(params=params, rules=rules, memories=memories), step)
@@ -429,7 +432,7 @@ async def update_stacks(
 
     def named(a: Assignment) -> Worker:
         # Diagnostics cover only matrices that are split across all shards.
-        handle = a.worker(worker.measuring(job.measures(step) and not a.whole))
+        handle = a.worker(layout.narrow_to_stack(worker, a).measuring(job.measures(step) and not a.whole))
         return handle.labelled("optimizer", a.stack.title, method=job.rule.name)
 
     states = await prepare_updates(layout.assignments, state.params, stacked, state.rules, worker, closure)

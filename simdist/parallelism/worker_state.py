@@ -32,8 +32,12 @@ class WorkerState(NamedTuple):
 
 
 class StepGradients(NamedTuple):
-    """The reduced gradient shards by parameter name, and the worker's possibly deferred loss for each reduction."""
+    """The reduced gradient shards by parameter name, and the worker's possibly deferred loss for each reduction.
+
+    ``is_separable`` promises that no shard has been changed since its reduction, so that none depends on the others.
+    """
 
     shards: Values
     losses: list[Any]
     closure: Closure | None = None
+    is_separable: bool = False

@@ -70,6 +70,7 @@ class Axis:
             default.decode,
             default.method,
             default.options,
+            default.scope,
         )
 
     async def sum(self, x: Any, *, part: str = "", wire: Wire | None = None) -> Any:

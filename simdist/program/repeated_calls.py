@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
+from simdist.compute_types import Scope
 from simdist.program.requests import Offer, Wave
 from simdist.program.state_serialization import copy_containers
 from simdist.program.suspend import issue_wave
@@ -25,13 +26,18 @@ class _Call:
 
 
 async def repeat_call(
-    results: dict[Hashable, Any], key: Hashable, names: list[str], run: Callable[[], Coroutine[Any, Any, T]]
+    results: dict[Hashable, Any],
+    key: Hashable,
+    names: list[str],
+    scope: Scope | None,
+    run: Callable[[], Coroutine[Any, Any, T]],
 ) -> T:
     """Return ``await run()``, or the result of the first call with this ``key`` after issuing its requests again.
 
     Args:
         results: The earlier calls, by key.
         names: The call's parameters, which replace those of the first call in the labels of its requests.
+        scope: The scope of all of the call's requests.
     """
     if key not in results:
         call = results[key] = _Call(names)
@@ -42,7 +48,7 @@ async def repeat_call(
     new_names = dict(zip(call.names, names, strict=True))
     answers = []
     for wave in call.waves:
-        renamed = tuple(_rename_request(request, new_names) for request in wave)
+        renamed = tuple(_rename_request(request, new_names, scope) for request in wave)
         if None in renamed:
             break
         answers.append(await issue_wave(renamed))
@@ -67,12 +73,12 @@ async def _resume(coroutine: Coroutine[Any, Any, T], answered: list[tuple[Any, .
                 answers = answered.pop(0) if answered else await issue_wave(wave)
 
 
-def _rename_request(request: Any, names: Mapping[str, str]) -> Any:
+def _rename_request(request: Any, names: Mapping[str, str], scope: Scope | None) -> Any:
     """Return the request for another block, or None unless its label is one of ``names``, with or without a suffix."""
     if not hasattr(request, "label"):
         return None
     name, colon, suffix = request.label.tensor.partition(":")
     if name not in names:
         return None
-    label = Label(**{**vars(request.label), "tensor": f"{names[name]}{colon}{suffix}"})
+    label = Label(**{**vars(request.label), "tensor": f"{names[name]}{colon}{suffix}", "scope": scope})
     return type(request)(**{**vars(request), "label": label})

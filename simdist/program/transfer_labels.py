@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeAlias
 
-from simdist.compute_types import CodingCost
+from simdist.compute_types import CodingCost, Scope
 
 #: Payload kinds. ``packed`` payloads were already encoded by the program and are sent unchanged.
 Wire: TypeAlias = Literal[
@@ -59,6 +59,7 @@ class Label:
         decode: For ``packed`` payloads, the compute cost of decoding after the transfer.
         method: Name of the run's optimizer, if it issued the request (see :mod:`simdist.timing.compute.profiles`).
         options: How replicas exchange their messages.
+        scope: The parameters that the request works on, or None if it may depend on all earlier requests.
     """
 
     purpose: str = "optimizer"
@@ -69,6 +70,7 @@ class Label:
     decode: CodingCost | None = None
     method: str = ""
     options: ExchangeOptions = DEFAULT_OPTIONS
+    scope: Scope | None = None
 
     @property
     def free(self) -> bool:
@@ -85,6 +87,7 @@ def cached_label(
     decode: CodingCost | None = None,
     method: str = "",
     options: ExchangeOptions = DEFAULT_OPTIONS,
+    scope: Scope | None = None,
 ) -> Label:
     """Return a cached :class:`Label`, since thousands of workers each build about 60 labels per step."""
-    return Label(purpose, tensor, wire, encoding, encode, decode, method, options)
+    return Label(purpose, tensor, wire, encoding, encode, decode, method, options, scope)

@@ -8,7 +8,7 @@ from functools import cached_property
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex
 
-from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass, PassOperators
+from simdist.compute_types import MATMUL_DTYPES, OP_CLASSES, MatmulDtype, OpClass, PassOperators, Scope
 from simdist.errors import ProgramError
 from simdist.program.concurrency import together as together
 from simdist.program.mesh import Axis, Mesh, MeshShape
@@ -57,12 +57,29 @@ class Worker:
 
         ``wire`` is the payload kind that selects the codec; see :class:`Label` for the other arguments.
         """
-        options = self.mesh.workers.label.options
-        return self._with_label(cached_label(purpose, tensor, wire, encoding, None, None, method, options))
+        old = self.mesh.workers.label
+        return self._with_label(
+            cached_label(purpose, tensor, wire, encoding, None, None, method, old.options, old.scope)
+        )
 
     def with_options(self, options: ExchangeOptions) -> Worker:
         """Return a copy whose replicas exchange their messages as ``options`` say, under any later label."""
         return self._with_label(replace(self.mesh.workers.label, options=options))
+
+    @property
+    def scope(self) -> Scope | None:
+        """The parameters that this handle's requests work on, or None if they may depend on all earlier requests."""
+        return self.mesh.workers.label.scope
+
+    def with_scope(self, scope: Scope | None) -> Worker:
+        """Return a copy whose requests, under any later label, depend only on the parameters of ``scope``."""
+        old = self.mesh.workers.label
+        if scope is old.scope:
+            return self
+        label = cached_label(
+            old.purpose, old.tensor, old.wire, old.encoding, None, None, old.method, old.options, scope
+        )
+        return self._with_label(label)
 
     def _with_label(self, label: Label) -> Worker:
         mesh = self.mesh.labelled(label)

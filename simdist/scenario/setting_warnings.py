@@ -68,6 +68,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *_note_stages(scenario, job, planned),
         *_note_prerequisites(scenario),
         *_note_mesh(scenario, inner),
+        *_note_late_messages(scenario, inner),
         *find_method_deviations(scenario, job),
         *_note_frozen(task),
         *([] if planned else review_loss_dtype(scenario, job)),
@@ -277,8 +278,10 @@ def find_non_default_settings(rule: Rule) -> dict[str, Any]:
 
 
 def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:
-    """Warn if ``mesh.gradient_sync``, ``mesh.matrix_batches`` or ``mesh.shard_dim`` has no effect."""
+    """Warn about settings of the mesh that have no effect."""
     mesh = scenario.mesh
+    if mesh.one_hop and mesh.replicas > 2 and scenario.schedule.uniform:
+        yield f"mesh.one_hop: has no effect because the mesh has {mesh.replicas} replicas instead of two"
     if mesh.gradient_sync is not None and not (mesh.replicas > 1 and any(one.synced for one in job.layout().moving)):
         reason = (
             "the mesh has one replica" if mesh.replicas == 1 else f"{scenario.optimizer.name} averages no gradients"
@@ -292,6 +295,21 @@ def _note_mesh(scenario: Scenario, job: Job) -> Iterator[str]:
             f"mesh.shard_dim: {mesh.shard_dim} has no effect because no parameter has much less padding along another "
             "dimension that the training method supports"
         )
+
+
+def _note_late_messages(scenario: Scenario, job: Job) -> Iterator[str]:
+    """Say what keeps the optimizer's messages between replicas from overlapping, if the policy would let them."""
+    if not scenario.overlap.overlaps_updates or job.mesh.replicas == 1 or job.stages:
+        return
+    sending = [a for a in job.layout().assignments if a.rule.syncs_replicas(a.stack.shape, a.stack.mesh)]
+    causes = {
+        "clip_grad_norm": job.clip_grad_norm is not None,
+        "a second gradient": job.gradient_rule is not None,
+        "its update": any(a.rule.couples_stacks or a.rule.needs_closure for a in job.layout().assignments)
+        or any(a.rule.count_smallest_batch(a.stack) == len(a.stack.names) > job.mesh.owners for a in sending),
+    }
+    if sending and (cause := next((name for name, applies in causes.items() if applies), None)):
+        yield f"overlap: {job.rule.name} sends after the backward pass, because {cause} needs all gradients at once"
 
 
 def _note_frozen(task: Task) -> Iterator[str]:

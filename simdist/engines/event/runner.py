@@ -185,7 +185,7 @@ def _pop_result(saved: list[Any], offer: Offer) -> BackwardResult | StepResult |
 
 def _save_compute(request: Any) -> dict[str, Any]:
     fields = asdict(request)
-    del fields["label"]["options"]  # they concern only transfers
+    del fields["label"]["options"], fields["label"]["scope"]  # neither applies to a replica that trains alone
     return {**fields, "operators": fields["operators"] and tuple(fields["operators"])}
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -69,7 +70,7 @@ def left_factor_cost(
     k = sketch_rows(r)
     # RCQR: the sketch matmul, its R-only QR, a triangular solve, then one pass of Cholesky QR.
     sketched = householder_qr_cost(k, r, matrices)
-    triangle = Cost(sketched.flops / 2, sketched.numbers, "factorisation", sketched.kernels)
+    triangle = replace(sketched, flops=sketched.flops / 2)
     return matmul_cost(k, r, n, matrices), triangle, triangular_solve_cost(n, r, matrices), *cholesky_pass
 
 
@@ -93,7 +94,7 @@ async def compute_left_factor(
 
     async def orthonormalize_owned(p: Tensor) -> Tensor:
         cost = left_factor_cost(stack.shape[1], p.shape[-1], method, step, warmup, p.shape[-3])
-        await record_compute(worker, "orth", p.dtype, *cost)
+        await record_compute(_divide_scope(worker, stack, p.shape[-3]), "orth", p.dtype, *cost)
         return make_left_factor(p, method, worker.seed, step, warmup)
 
     # Step 2: P = M^T V. Each n x r partial product can exceed the shard's size, so it is computed lazily.
@@ -112,6 +113,14 @@ async def compute_left_factor(
         return pad_batch(await _average_among_replicas(term, count, orthonormalize_owned), -3, stack.count)
     owned = await orthonormalize_owned(worker.mesh.replicas.share(term.compute(), dim=-3))
     return await gather_from_replicas(owned, count, worker, "P")
+
+
+def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
+    """Return ``worker`` for work on ``owned`` matrices of the stack, which the other owners do for theirs."""
+    if (scope := worker.scope) is None:
+        return worker
+    owners = stack.count // owned * len(scope.parameters) // len(stack.names)
+    return worker.with_scope(replace(scope, owners=owners)) if owners > 1 else worker
 
 
 class _PartialProduct(NamedTuple):

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -75,6 +75,8 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
 #: Overrides of these methods may read the tensors that an in-place step overwrites.
 _STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank", "exchange_factor")
+#: A stack whose factors cross between replicas may be updated in so many batches, even if that leaves owners idle.
+_MIN_BATCHES = 4
 
 
 class LowRankState(NamedTuple):
@@ -162,8 +164,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def _tensor_form(self) -> TensorForm | None:
         return None if self._has_step_hooks() else tensor_parallel.select_form(self.plan().right)
 
-    def _has_step_hooks(self) -> bool:
-        return any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in _STEP_HOOKS)
+    def _has_step_hooks(self, names: Sequence[str] = _STEP_HOOKS) -> bool:
+        return any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in names)
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
@@ -203,6 +205,13 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     def multiple(self, mesh: MeshShape) -> int:
         return mesh.owners
+
+    def count_smallest_batch(self, stack: Stack) -> int:
+        if self._has_step_hooks(("update", "adapt")):  # an adaptive rank is common to the stack
+            return len(stack.names)
+        if not self.syncs_replicas(stack.shape, stack.mesh):
+            return self.multiple(stack.mesh)
+        return min(self.multiple(stack.mesh), math.ceil(len(stack.names) / _MIN_BATCHES))
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
         """Return whether replicas average the low-rank factors instead of the gradient.

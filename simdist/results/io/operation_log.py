@@ -27,7 +27,7 @@ from simdist.communication.descriptors import (
     WaveOps,
 )
 from simdist.communication.event_log import EventLog
-from simdist.compute_types import GradientReadiness, PassOperators
+from simdist.compute_types import GradientReadiness, PassOperators, Scope
 from simdist.errors import InputError, format_command
 from simdist.program.mesh_shape import AXES, parse_axis
 from simdist.results.io.atomic import write_text_atomically
@@ -46,7 +46,7 @@ _KINDS: dict[str, type[Op]] = {
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _LANES, _ACTIONS = ("main", "device", "callback", "group", "own"), ("run", "issue", "wait")
-_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, PassOperators)}
+_TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, PassOperators, Scope)}
 
 
 class ProgramFile:
@@ -210,6 +210,8 @@ def _serialize_fields(op: Any) -> dict[str, Any]:
         fields["operators"] = op.operators.serialize()
     if "gradients" in fields:
         fields["gradients"] = tuple(map(_get_fields, op.gradients))
+    if "scope" in fields:
+        fields["scope"] = _get_fields(op.scope)
     return {**fields, "then": _serialize_fields(op.then)} if "then" in fields else fields
 
 
@@ -229,6 +231,8 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     if "operators" in fields:
         fields["operators"] = PassOperators(**fields["operators"])
         _check_types(fields["operators"])
+    if "scope" in fields:
+        fields["scope"] = _parse_scope(fields["scope"])
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
     if "after" in fields:
@@ -252,7 +256,16 @@ def _parse_op(fields: dict[str, Any]) -> Op:
     return op
 
 
-def _check_types(op: Op | GradientReadiness | PassOperators) -> None:
+def _parse_scope(fields: dict[str, Any]) -> Scope:
+    parameters = tuple(_check_index(index, 2**31, "scope") for index in fields["parameters"])
+    scope = Scope(**{**fields, "parameters": parameters, "units": tuple(map(str, fields["units"]))})
+    _check_types(scope)
+    if not (len(scope.units) == len(parameters) >= scope.grain >= 1 and scope.owners >= 1):
+        raise ValueError(f"scope: got {str(fields)[:60]}; expected a unit per parameter, and positive counts")
+    return scope
+
+
+def _check_types(op: Op | GradientReadiness | PassOperators | Scope) -> None:
     for name, kind in _TYPES[type(op)].items():
         value = getattr(op, name)
         if kind is str:

@@ -13,12 +13,12 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
-from simdist.communication.descriptors import SleepOp, StepOps
+from simdist.communication.descriptors import ComputeOp, SleepOp, StepOps
 from simdist.network.array_types import Floats
 from simdist.timing.compute.kernel_contention import ContentionModel, add_kernel_tasks
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.batch_shares import skip_micro_batches
-from simdist.timing.graph.tasks import StepGraph
+from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import Overlap
 
 
@@ -107,7 +107,17 @@ def _estimate_durations(step: StepOps, graph: StepGraph, compute: ComputeModel, 
             seconds[number] = kernels[number]
         elif task.computes:
             durations = [op_seconds[place] for place in task.places]
-            seconds[number] = task.share * math.fsum(durations) if durations else compute.coding_seconds(task.ops)
+            seconds[number] = (
+                _share_seconds(task, math.fsum(durations), compute) if durations else compute.coding_seconds(task.ops)
+            )
         elif isinstance(first := task.ops[0], SleepOp):
             seconds[number] = first.seconds
     return seconds
+
+
+def _share_seconds(task: GraphTask, whole: float, compute: ComputeModel) -> float:
+    """Return the duration of a task's part of operations that take ``whole`` seconds, but at least its launches'."""
+    if task.share == 1:
+        return whole
+    launches = compute.launch_seconds * sum(op.kernels for op in task.ops if isinstance(op, ComputeOp))
+    return max(task.share * whole, min(whole, launches))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from simdist.timing.overlap.dataflow import Dataflow
 from simdist.timing.overlap.ddp import DDP
 from simdist.timing.overlap.fsdp import FSDP
 from simdist.timing.overlap.no_overlap import NoOverlap
@@ -13,4 +14,4 @@ def has_known_barriers(overlap: Overlap) -> bool:
 
     A user's policy, even a subclass of one of these, may look at the whole step.
     """
-    return type(overlap) in (DDP, FSDP, NoOverlap)
+    return type(overlap) in (DDP, FSDP, Dataflow, NoOverlap)

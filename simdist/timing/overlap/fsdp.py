@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.settings import NonNegativeInt
@@ -42,6 +43,20 @@ class FSDP(PassOverlap):
         return self.needs_timeless(timeless)
 
     def add_passes(self, builder: GraphBuilder, passes: list[RecordedPass], before: tuple[int, ...]) -> tuple[int, ...]:
+        return self.schedule_passes(builder, passes, before, lambda number, last: ())
+
+    def schedule_passes(
+        self,
+        builder: GraphBuilder,
+        passes: list[RecordedPass],
+        before: tuple[int, ...],
+        follow: Callable[[int, tuple[int, ...]], tuple[int, ...]],
+    ) -> tuple[int, ...]:
+        """Do as :meth:`add_passes`, and let ``follow`` add further tasks after each pass and its reductions.
+
+        Args:
+            follow: takes the index of the pass and the tasks that end it, and returns the last tasks that it added.
+        """
         computed: list[tuple[int, ...]] = []
         #: The tasks that must end before each pass starts, by pass index.
         begins: dict[int, tuple[int, ...]] = {}
@@ -88,5 +103,5 @@ class FSDP(PassOverlap):
                 last = builder.add([wave], last, communicator_stream, COMPRESSION_STREAM)
                 if axes & {"shards", "expert_shards"}:
                     scattered.append(last)
-            ends.extend(last)
+            ends.extend((*last, *follow(number, last)))
         return tuple(dict.fromkeys((*ends, *(computed[-1] if computed else ()))))

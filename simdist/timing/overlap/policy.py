@@ -39,6 +39,8 @@ class Overlap(Settings, LegacyOverlap, ABC):
     #: Whether the policy can simulate the runs of scenarios, and those of launched scripts.
     suits_scenarios: ClassVar[bool] = True
     suits_scripts: ClassVar[bool] = True
+    #: Whether an optimizer's own messages can travel during the backward pass.
+    overlaps_updates: ClassVar[bool] = False
 
     policy: str
 

@@ -1,0 +1,143 @@
+"""Overlap policy that sends each message between replicas as soon as its inputs exist."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import ClassVar
+
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
+from simdist.program.transfer_labels import DIAGNOSTIC
+from simdist.settings import PositiveInt
+from simdist.timing.graph.step_items import StepItem
+from simdist.timing.graph.tasks import GraphBuilder, StepGraph, communicator_stream, parallel_stream
+from simdist.timing.overlap.bucket_stages import Items, Stage, build_stages, crosses_replicas, get_scope
+from simdist.timing.overlap.fsdp import FSDP
+from simdist.timing.overlap.passes import COMPRESSION_STREAM, BarrierWave, RecordedPass, split_into_passes
+from simdist.timing.overlap.policy import overlaps
+
+
+@dataclass
+class _Stretch:
+    """Passes, if any, and the following waves up to the first that may depend on all earlier work."""
+
+    passes: list[RecordedPass] = field(default_factory=list)
+    waves: list[int] = field(default_factory=list)
+
+
+@overlaps.register("dataflow")
+class Dataflow(FSDP):
+    """FSDP2's schedule within a replica, while gradients and factors cross between replicas as soon as they exist.
+
+    The FSDP units form buckets in the order of the backward pass. Once a bucket's gradients are reduced over the
+    shards, it is compressed, averaged and updated during the rest of that pass, on communicators of its own, so that
+    no bucket waits for another's latency. Its messages leave together unless one depends on another: AdamW needs one
+    exchange, and Orth-Dion two. ``simdist.optim`` runs this schedule with the argument ``buckets``.
+
+    Whatever needs all gradients at once postpones the updates, and with them an optimizer's factors, until the backward
+    pass has ended: ``clip_grad_norm``, SAM, robust aggregation, a gradient hook or an adaptive rank.
+
+    Attributes:
+        buckets: number of buckets, with equally many units each. With 1, nothing is sent during the backward pass.
+            More buckets leave fewer bytes for the end, but launch more kernels and can leave owners of matrices idle.
+    """
+
+    overlaps_updates: ClassVar[bool] = True
+
+    policy: str = "dataflow"
+    buckets: PositiveInt = 8
+
+    def graph(self, step: StepOps) -> StepGraph:
+        builder = GraphBuilder(step)
+        before: tuple[int, ...] = ()
+        for part in _split_at_barriers(step):
+            if isinstance(part, BarrierWave):
+                before = builder.add([part.wave], before, parallel_stream) or before
+            else:
+                before = self._add_stretch(builder, part, before)
+        return builder.graph()
+
+    def _add_stretch(self, builder: GraphBuilder, stretch: _Stretch, before: tuple[int, ...]) -> tuple[int, ...]:
+        step = builder.step
+        reductions = [wave for one in stretch.passes for wave in one.reductions if _has_scopes(step, wave)]
+        waves = [builder.items(wave) for wave in (*reductions, *stretch.waves)]
+        scoped = [[item for item in wave if not _is_diagnostic(item)] for wave in waves]
+        if not any(crosses_replicas(item.op) for wave in scoped for item in wave):
+            before = self.add_passes(builder, stretch.passes, before) if stretch.passes else before
+            for wave in stretch.waves:
+                before = builder.add([wave], before, parallel_stream) or before
+            return before
+        moved = set(reductions)
+        passes = [replace(one, reductions=[n for n in one.reductions if n not in moved]) for one in stretch.passes]
+        before = self._add_buckets(builder, passes, scoped, before)
+        for items in waves:  # diagnostics take no time, so they may wait for the end
+            before = builder.add_items([*filter(_is_diagnostic, items)], before, parallel_stream) or before
+        return before
+
+    def _add_buckets(
+        self, builder: GraphBuilder, passes: list[RecordedPass], waves: list[Items], before: tuple[int, ...]
+    ) -> tuple[int, ...]:
+        if not passes:
+            return _add_stages(builder, build_stages(waves, lambda unit: 0)[0], before, "")
+        last_passes = self._find_last_passes(builder.step, passes)
+        final = max(number for number, one in enumerate(passes) if one.compute is not None)
+        stages = build_stages(waves, lambda unit: last_passes.get(unit, final))
+        names = {number: f" (bucket {index + 1})" for index, number in enumerate(sorted(stages))}
+        reduced: list[int] = []
+
+        def follow(number: int, last: tuple[int, ...]) -> tuple[int, ...]:
+            reduced.extend(last)
+            if number not in stages:
+                return ()
+            return _add_stages(builder, stages[number], tuple(reduced), names[number])
+
+        return self.schedule_passes(builder, passes, before, follow)
+
+    def _find_last_passes(self, step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:
+        """Return, for each unit with a backward pass, the index of the pass that completes its bucket."""
+        completed = {
+            op.tensor: number
+            for number, one in enumerate(passes)
+            if one.compute is not None and not one.forward
+            for op in step[one.compute]
+            if isinstance(op, ComputeOp)
+        }
+        units = sorted(completed, key=completed.__getitem__)
+        buckets = [index * self.buckets // len(units) for index in range(len(units))]
+        ends = {bucket: completed[unit] for bucket, unit in zip(buckets, units, strict=True)}
+        return {unit: ends[bucket] for bucket, unit in zip(buckets, units, strict=True)}
+
+
+def _split_at_barriers(step: StepOps) -> Iterator[_Stretch | BarrierWave]:
+    stretch = _Stretch()
+    for section in split_into_passes(step):
+        if isinstance(section, BarrierWave) and _has_scopes(step, section.wave):
+            stretch.waves.append(section.wave)
+            continue
+        yield stretch
+        stretch = _Stretch()
+        if isinstance(section, BarrierWave):
+            yield section
+        else:
+            stretch.passes = section
+    yield stretch
+
+
+def _add_stages(builder: GraphBuilder, stages: Sequence[Stage], last: tuple[int, ...], name: str) -> tuple[int, ...]:
+    """Add the tasks of one bucket, which start after the tasks ``last``, and return those that end it."""
+    for stage in stages:
+        for items in stage.local.values():
+            last = builder.add_items(items, last, lambda op: communicator_stream(op) + name, COMPRESSION_STREAM)
+        if stage.exchange:
+            last = builder.add_items(stage.exchange, last, lambda op: parallel_stream(op) + name, COMPRESSION_STREAM)
+    return last
+
+
+def _is_diagnostic(item: StepItem) -> bool:
+    return isinstance(item.op, CollectiveOp) and item.op.purpose == DIAGNOSTIC
+
+
+def _has_scopes(step: StepOps, wave: int) -> bool:
+    """Return whether each operation of a wave has a scope or only collects diagnostics."""
+    items = (StepItem((wave, place), op) for place, op in enumerate(step[wave]))
+    return all(get_scope(item.op) is not None or _is_diagnostic(item) for item in items)
