@@ -121,7 +121,9 @@ class RequestCodec:
     @property
     def _sliced(self) -> bool:
         assert self.codec is not None
-        return isinstance(self.request, ReduceScatter) or self.codec.reduction == "two_shot"
+        return isinstance(self.request, ReduceScatter) or (
+            self.codec.reduction == "two_shot" and not self.takes_one_hop
+        )
 
     def _reassemble(self, rows: Tensor, shape: Sequence[int], lead: int) -> Tensor:
         """Reassemble messages ``[*workers, messages, length]`` into the ``shape`` that they were split from."""

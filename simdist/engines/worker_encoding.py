@@ -32,7 +32,7 @@ async def run_encoded(coder: RequestCodec) -> Tensor:
         total = tuple([await reduce(part, wire="packed") for part in coder.encode(x, own)])
         return coder.decode(total, x.shape, x.dtype, own)
     # A native all-reduce would round after each addition, so casts also take two shots.
-    has_two_shots = isinstance(request, Reduce) and codec.reduction != "gather"
+    has_two_shots = isinstance(request, Reduce) and codec.reduction != "gather" and not coder.takes_one_hop
     is_sliced = has_two_shots or isinstance(request, (ReduceScatter, AllToAll))
     messages = coder.slices(x, 0) if is_sliced else x
     shape = messages.shape[int(is_sliced) :]
@@ -41,7 +41,7 @@ async def run_encoded(coder: RequestCodec) -> Tensor:
         return coder.decode(payload, shape, x.dtype, GroupRanks([request.root]))
     result = combine_messages(coder, payload, shape, axis.index if is_sliced else None)
     if not has_two_shots:
-        return result
+        return coder.finalize_sum(result, 0) if coder.takes_one_hop else result
     payload = await _exchange(coder, axis, codec.to_wire(result, coder._noise(own, "/sum")), shape, False)
     owners = GroupRanks(range(axis.size), 1, 0)
     return coder._reassemble(codec.from_wire(payload, len(result), x.dtype, coder._noise(owners, "/sum")), x.shape, 0)

@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, TypeVar, cast
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Hashable, Mapping
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from simdist.errors import ProgramError
-from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Compute, Reduce, ReduceScatter, Request
+from simdist.program.requests import (
+    AllGather,
+    AllToAll,
+    Broadcast,
+    Collective,
+    Compute,
+    Reduce,
+    ReduceScatter,
+    Request,
+    Wave,
+    takes_one_hop,
+)
 
 T = TypeVar("T")
 
 
 def run_program(
-    program: Coroutine[Any, Any, T], groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None = None
+    program: Coroutine[Any, Any, T],
+    groups: Mapping[str, dist.ProcessGroup],
+    factor_dtype: torch.dtype | None = None,
+    fuses: bool = False,
 ) -> T:
     """Run ``program`` to its end and return its result. The collectives of a wave are in flight concurrently.
 
     Args:
         groups: The process group of each mesh axis, by name.
-        factor_dtype: The dtype in which payloads of kind ``factors`` are sent and summed. None keeps their own.
+        factor_dtype: The dtype in which a rule's payloads of kind ``factors`` are sent and summed, if not their own.
+        fuses: Whether a wave's all-gathers on one axis become one, and likewise its all-reduces of each dtype. A
+            process group runs its collectives in turn, so each would otherwise wait for the link's latency.
 
     Raises:
         ProgramError: If the program requests anything but compute and collectives on these axes.
@@ -34,51 +51,112 @@ def run_program(
                 wave = program.send(results)
             except StopIteration as stop:
                 return cast("T", stop.value)
-            pending = [_start_request(request, groups, factor_dtype) for request in wave]
-            results = tuple(finish() for finish in pending)
+            results = _run_wave(wave, groups, factor_dtype, fuses)
     finally:
         program.close()
 
 
-def _start_request(
-    request: Request, groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None
-) -> Callable[[], Tensor | None]:
-    """Start ``request`` and return a function that waits for its result."""
-    if isinstance(request, Compute):  # only describes work for the simulated clock
-        return lambda: None
-    if not isinstance(request, Collective):
-        raise ProgramError(f"got a {type(request).__name__} request from an optimizer; expected only collectives")
-    if request.axis.name not in groups:
-        raise ProgramError(f"got a collective over {request.axis.name!r}; expected one over {' or '.join(groups)}")
-    x, size = request.tensor, request.axis.size
-    is_factor = request.label.wire == "factors" and x.is_floating_point()
-    sent = x.to(factor_dtype) if factor_dtype is not None and is_factor else x
-    work, received = _start_collective(request, sent, groups[request.axis.name])
+def _run_wave(
+    wave: Wave, groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None, fuses: bool
+) -> tuple[Tensor | None, ...]:
+    """Start the collectives of a wave, wait for all, and return the result of each request."""
+    batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
+    for index, request in enumerate(wave):
+        if not isinstance(request, Compute):  # that only describes work for the simulated clock
+            message = _make_message(request, groups, factor_dtype)
+            batches[message.fusion_key if fuses and message.fusion_key else index][index] = message
+    pending = [_start_batch([*batch.values()], groups) for batch in batches.values()]
+    results: list[Tensor | None] = [None] * len(wave)
+    for batch, wait in zip(batches.values(), pending, strict=True):
+        for (index, message), received in zip(batch.items(), wait(), strict=True):
+            results[index] = message.finish(received)
+    return tuple(results)
 
-    def finish() -> Tensor:
-        work.wait()
-        result = received.to(x.dtype)
+
+class _Message(NamedTuple):
+    """A collective request with the tensor that is sent for it."""
+
+    request: Collective
+    sent: Tensor
+
+    @property
+    def is_gathered(self) -> bool:
+        """Whether every rank receives every rank's tensor."""
+        request = self.request
+        return isinstance(request, AllGather) or (
+            isinstance(request, Reduce) and takes_one_hop(request.axis, request.label)
+        )
+
+    @property
+    def fusion_key(self) -> Hashable | None:
+        """A value that is equal for messages that can share a collective, or None if this one cannot."""
+        if self.is_gathered:
+            return self.request.axis.name, self.sent.device
+        return (self.request.axis.name, self.sent.device, self.sent.dtype) if isinstance(self.request, Reduce) else None
+
+    def finish(self, received: Tensor) -> Tensor:
+        """Return the request's result, given the output of :func:`_start_collective` or one like it."""
+        request = self.request
+        if isinstance(request, Reduce) and self.is_gathered:
+            received = received[0] + received[1]
+        result = received.to(request.tensor.dtype)
         if isinstance(request, AllGather):
             return torch.cat(result.unbind(), request.dim)
         if isinstance(request, AllToAll):
             return torch.cat(result.unbind(), request.concat_dim)
         # Not every backend has ReduceOp.AVG.
-        return result / size if isinstance(request, Reduce | ReduceScatter) and request.mean else result
-
-    return finish
+        return result / request.axis.size if isinstance(request, Reduce | ReduceScatter) and request.mean else result
 
 
-def _start_collective(request: Collective, x: Tensor, group: dist.ProcessGroup) -> tuple[Any, Tensor]:
+def _make_message(
+    request: Request, groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None
+) -> _Message:
+    if not isinstance(request, Collective):
+        raise ProgramError(f"got a {type(request).__name__} request from an optimizer; expected only collectives")
+    if request.axis.name not in groups:
+        raise ProgramError(f"got a collective over {request.axis.name!r}; expected one over {' or '.join(groups)}")
+    x = request.tensor
+    is_factor = (request.label.purpose, request.label.wire) == ("optimizer", "factors") and x.is_floating_point()
+    return _Message(request, x.to(factor_dtype) if factor_dtype is not None and is_factor else x)
+
+
+def _start_batch(messages: list[_Message], groups: Mapping[str, dist.ProcessGroup]) -> Callable[[], list[Tensor]]:
+    """Start one collective for ``messages``, and return a function that waits for the output of each."""
+    first = messages[0]
+    parts = [message.sent for message in messages]
+    payload = first.sent
+    if len(parts) > 1:
+        # Gathered tensors travel as bytes, so that their dtypes may differ.
+        parts = [x.contiguous().view(-1).view(torch.uint8 if first.is_gathered else x.dtype) for x in parts]
+        payload = torch.cat(parts)
+    work, received = _start_collective(first._replace(sent=payload), groups[first.request.axis.name])
+
+    def wait() -> list[Tensor]:
+        work.wait()
+        if len(parts) == 1:
+            return [received]
+        # The copies are aligned for their dtypes, and do not share one buffer.
+        outputs = [x.clone(memory_format=torch.contiguous_format) for x in received.split([*map(len, parts)], -1)]
+        return [
+            x.view(-1).view(sent.dtype).view((*received.shape[:-1], *sent.shape))
+            for x, (_, sent) in zip(outputs, messages, strict=True)
+        ]
+
+    return wait
+
+
+def _start_collective(message: _Message, group: dist.ProcessGroup) -> tuple[Any, Tensor]:
     """Return the work handle and the output buffer, which for a gather or all-to-all has one entry per rank."""
+    request, x = message
     size = request.axis.size
-    if isinstance(request, Reduce | Broadcast):
+    if isinstance(request, Reduce | Broadcast) and not message.is_gathered:
         # These work in place, and the program may still use its tensor.
         out = x.clone(memory_format=torch.contiguous_format)
         if isinstance(request, Reduce):
             return dist.all_reduce(out, group=group, async_op=True), out
         return dist.broadcast(out, dist.get_global_rank(group, request.root), group=group, async_op=True), out
     # torch 2.13 renames the collectives on flat tensors, and warns about the old names.
-    if isinstance(request, AllGather):
+    if not isinstance(request, ReduceScatter | AllToAll):
         gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
         out = x.new_empty((size, *x.shape))
         return gather(out.view(-1), x.contiguous().view(-1), group=group, async_op=True), out

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
-from copy import deepcopy
+from copy import copy, deepcopy
 from math import prod
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -23,7 +23,6 @@ from simdist.engines.worker_encoding import run_encoded
 from simdist.errors import InputError, ProgramError
 from simdist.optim.param_stack import ParamStack, to_local
 from simdist.optim.process_groups import ProcessGroups
-from simdist.program import together
 from simdist.program.interception import intercept
 from simdist.program.purity_checks import isolate_inputs
 from simdist.program.requests import Collective, Request
@@ -32,6 +31,7 @@ from simdist.settings import Settings, describe_first_error
 
 T = TypeVar("T")
 Entries = dict[Tensor, dict[str, Any]]
+Batch = list[tuple[Tensor, Aggregation, ReductionContext]]
 
 _STEP_KEY = "encoding_step"
 _STATE_KEY = "compression@"
@@ -86,6 +86,17 @@ class Encoding:
                 stacklevel=1,
             )
 
+    @property
+    def needs_all_gradients(self) -> bool:
+        """Whether the compressor compares the gradients of the whole model."""
+        return self._method is not None and self._method.whole
+
+    def begin_step(self) -> Encoding:
+        """Return a copy for the next step, which replaces this object if that step is kept."""
+        following = copy(self)
+        following.restore(self.step + 1, dict(self._states))
+        return following
+
     def check_groups(self, targets: Sequence[Target]) -> None:
         """Raise InputError if a group's pattern matches no parameter, and warn about groups without effect."""
         if self._method is None:
@@ -114,21 +125,20 @@ class Encoding:
 
         return await intercept(program, replace_request, lambda offer: offer)
 
-    async def compress(self, targets: Sequence[Target], grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
-        """Return the mean of each padded gradient shard to which a compressor applies."""
-        batches: dict[int, list[tuple[Tensor, Aggregation, ReductionContext]]] = {}
+    def list_batches(self, targets: Sequence[Target], grads: Mapping[Tensor, Tensor]) -> list[Batch]:
+        """Return the parameters in ``grads`` to which a compressor applies, in one batch for each compressor."""
+        batches: dict[int, Batch] = {}
         for param, method, link in self._iter_compressed(targets):
             if param in grads:
                 batches.setdefault(id(method), []).append((param, method, link))
-        results = await together(*(self._combine(batch, grads) for batch in batches.values()))
-        return {param: mean for means in results for param, mean in means.items()}
+        return list(batches.values())
 
-    async def _combine(
-        self, batch: list[tuple[Tensor, Aggregation, ReductionContext]], grads: Mapping[Tensor, Tensor]
-    ) -> dict[Tensor, Tensor]:
+    async def compress(self, batch: Batch, grads: Mapping[Tensor, Tensor]) -> dict[Tensor, Tensor]:
+        """Return the mean of each padded gradient shard of a batch."""
         method = batch[0][1]
-        named, _ = isolate_inputs(method, {link.name: grads[param] for param, _, link in batch})
+        named = {link.name: grads[param] for param, _, link in batch}
         states = {link.name: self._get_state(param, method, link) for param, _, link in batch}
+        (named, states), _ = isolate_inputs(method, (named, states))
         means, new = await method.combine(named, states, {link.name: link for _, _, link in batch})
         self._states |= states | new
         return {param: link.shaped(link.clean(link.flat(means[link.name]))) for param, _, link in batch}

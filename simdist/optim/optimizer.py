@@ -6,7 +6,7 @@ import warnings
 import weakref
 from abc import ABC
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
 from typing import Any, SupportsIndex, TypeAlias
@@ -17,18 +17,21 @@ from torch import Tensor, nn
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
+from simdist.optim.backward_overlap import BackwardOverlap
 from simdist.optim.collectives import run_program
 from simdist.optim.encoding import Encoding, Target, strip_encoding_state
 from simdist.optim.group_builder import GroupBuilder
-from simdist.optim.group_settings import ParamGroup, make_rule, select_rule
-from simdist.optim.param_stack import ParamStack, to_local
+from simdist.optim.group_settings import ParamGroup, make_rule
+from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.roles import name_parameters
 from simdist.optim.stack_cache import StackCache
+from simdist.optim.step_program import StepProgram
 from simdist.optim.wrappers import check_not_replaced, is_called_from
 from simdist.optimizers import Rule, orth_dion
-from simdist.program import Axis, together
+from simdist.program import together
+from simdist.program.transfer_labels import ExchangeOptions
 
 Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] | Iterable[dict[str, Any]]
 
@@ -36,8 +39,9 @@ Params: TypeAlias = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]] 
 class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     """Base class that adapts a rule to the interface of ``torch.optim``. :class:`OrthDion` describes the arguments."""
 
-    #: A class attribute, because earlier pickles lack it.
+    #: Class attributes, because earlier pickles lack them.
     _encoding: Encoding | None = None
+    _overlap: BackwardOverlap | None = None
 
     def __init__(
         self,
@@ -51,6 +55,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         find_unused_parameters: bool = False,
         wire: Mapping[str, str | Codec] | None = None,
         compression: Aggregation | Mapping[str, Any] | str | None = None,
+        buckets: int | None = None,
+        one_hop: bool = False,
     ) -> None:
         if not isinstance(rule, Rule) or rule.has_modes:
             raise InputError(
@@ -60,7 +66,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         if not (factor_dtype is None or (isinstance(factor_dtype, torch.dtype) and factor_dtype.is_floating_point)):
             raise InputError(f"factor_dtype: got {factor_dtype!r}; expected a floating-point dtype, or None")
         self.rule = rule
-        self._process_groups = ProcessGroups(replicas)
+        if not (buckets is None or (type(buckets) is int and buckets > 0)):
+            raise InputError(f"buckets: got {buckets!r}; expected a positive integer, or None")
+        self._process_groups = ProcessGroups(replicas, ExchangeOptions(one_hop=bool(one_hop)))
+        for key, value in {"buckets": buckets, "one_hop": one_hop}.items():
+            if value:
+                self._process_groups.require_replicas(key)
         self._seed, self._factor_dtype, self._find_unused = seed, factor_dtype, find_unused_parameters
         if getattr(rule, "factor_codec", None) is not None:
             self._process_groups.require_replicas("factor_codec")
@@ -71,7 +82,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         module = params if isinstance(params, nn.Module) else None
         self._module = None if module is None else weakref.ref(module)
         self._builder = GroupBuilder(module, roles or {})
-        self._cache = StackCache(self._builder.names, self._process_groups, seed)
+        self._cache = StackCache(self._builder.names, self._process_groups, seed, buckets)
         if self._builder.is_partition and replicas is not None:
             raise InputError("replicas: got a value under ZeroRedundancyOptimizer, whose ranks differ; expected None")
         # Cyclic schedulers require the key "momentum". None stands for each rule's own value.
@@ -82,6 +93,16 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._builder.check_arguments(rule)
         self._refresh()
         self._process_groups.disable_ddp_reduction(self._builder.names)
+        self._create_overlap()
+
+    def _create_overlap(self) -> None:
+        """Let buckets start during the backward pass, if there are several and nothing needs all gradients at once."""
+        if (self._cache.buckets or 1) == 1 or self._process_groups.replicas.size == 1:
+            return
+        if self._encoding is not None and self._encoding.needs_all_gradients:
+            warnings.warn("buckets: compression compares whole gradients, so it waits for step()", stacklevel=1)
+        else:
+            self._overlap = BackwardOverlap(self, self._process_groups)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters, as one entry of ``param_groups`` for each role in it."""
@@ -103,9 +124,9 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._builder.follow_edits(self.rule, self.param_groups)
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
-    def _list_targets(self) -> list[Target]:
+    def _list_targets(self, stacks: Sequence[ParamStack] | None = None) -> list[Target]:
         targets = []
-        for stack in self._cache.stacks:
+        for stack in self._cache.stacks if stacks is None else stacks:
             group = self.param_groups[stack.group]
             targets.append(Target(stack, "matrix" if group["role"] == "stacked" else group["role"], float(group["lr"])))
         return targets
@@ -125,38 +146,55 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         names, groups = self._builder.names, self._process_groups
         self._builder.check_before_step(self.rule, self.param_groups, groups)
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
+        fixed |= {"buckets": self._cache.buckets}
         self._builder.report_unused_keys(self.rule, self.param_groups, fixed)
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
-        if isinstance(found_inf, Tensor) and not unscale_gradients(names, groups, found_inf, scale):
-            return loss
-        targets = self._list_targets()
-        grads = collect_gradients(self._cache.stacks, groups, self._find_unused)
-        if self._encoding is not None:
-            if not self._encoding.step:  # a script can add groups until now
-                self._encoding.check_groups(targets)
-            self._encoding.step += 1
-        grads = average_gradients(targets, grads, groups, self._encoding)
-        if not grads and self._module is not None and (module := self._module()) is not None:
+        is_finite = not isinstance(found_inf, Tensor) or unscale_gradients(names, groups, found_inf, scale)
+        grads = collect_gradients(self._cache.stacks, groups, self._find_unused) if is_finite else {}
+        if is_finite and self._encoding is not None and not self._encoding.step:  # a script can add groups until now
+            self._encoding.check_groups(self._list_targets())
+        if is_finite and not grads and self._module is not None and (module := self._module()) is not None:
             check_not_replaced(module, names)
-        for group in self.param_groups:
-            # A wrapped torch optimizer has this setting itself.
-            if group.get("maximize") and not hasattr(select_rule(self.rule, group), "maximize"):
-                grads |= {param: -grads[param] for param in group["params"] if param in grads}
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
-        updates = []
-        for stack in (views.stack for views in active):
-            group, rule = self.param_groups[stack.group], self._cache.get_rule(stack)
-            # A rule may delegate some shapes to another one, whose learning rate follows the same schedule.
-            chosen = rule.suited(stack.assignment.shape)
-            lr = float(group["lr"]) * (chosen.lr / rule.lr)
-            updates.append(stack.update(grads, chosen, lr, float(group["weight_decay"])))
-        program = together(*updates)
-        if self._encoding is not None:
-            program = self._encoding.apply_codecs(program)
-        run_program(program, groups.by_axis, self._factor_dtype)
+        stacks = [views.stack for views in active]
+        programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
+        if is_finite:
+            for program in programs or [self._run_step(stacks, grads)]:
+                self._encoding = program.encoding
+                for update in program.updates:
+                    update.commit()
         for views in active:
             views.publish(self.state, stepped=True)
+        if self._overlap is not None:
+            self._overlap.expect(stacks, grads, self._encoding)
         return loss
+
+    def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> StepProgram:
+        program = self._prepare_step(stacks, None if self._encoding is None else self._encoding.begin_step())
+        run = program.run_in_turn if self._cache.buckets is None else program.run_in_exchanges
+        run(grads, self._process_groups.by_axis)
+        return program
+
+    def _prepare_step(self, stacks: Sequence[ParamStack], encoding: Encoding | None) -> StepProgram:
+        updates = [stack.prepare_update(self._read_settings(stack)) for stack in stacks]
+        replicas = self._process_groups.replicas
+        return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
+
+    def _can_step(self, stacks: Collection[ParamStack]) -> bool:
+        """Return whether ``stacks`` are still the optimizer's, without rebuilding any, which may communicate."""
+        self._builder.follow_edits(self.rule, self.param_groups)
+        is_current = self._cache.follow_coefficients(self.rule, self.param_groups, self.state)
+        return is_current and set(stacks) <= set(self._cache.stacks)
+
+    def _read_settings(self, stack: ParamStack) -> UpdateSettings:
+        group = self.param_groups[stack.group]
+        rule = self._cache.get_rule(stack)
+        # A rule may delegate some shapes to another one, whose learning rate follows the same schedule.
+        chosen = rule.suited(stack.assignment.shape)
+        lr = float(group["lr"]) * (chosen.lr / rule.lr)
+        # A wrapped torch optimizer has this setting itself.
+        negates = bool(group.get("maximize")) and not hasattr(rule, "maximize")
+        return UpdateSettings(chosen, lr, float(group["weight_decay"]), negates)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
         axes = self._process_groups.by_axis
@@ -190,6 +228,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             self._builder.needs_ddp_check = True
             if hasattr(self._process_groups.ddp, "reducer"):
                 self._process_groups.disable_ddp_reduction(self._builder.names)
+            self._create_overlap()
 
     def __copy__(self) -> RuleOptimizerBase:
         copy = object.__new__(type(self))
@@ -308,6 +347,10 @@ class OrthDion(RuleOptimizerBase):
             optimizer sends, and not to FSDP's own collectives.
         compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
             in ``step()``, after any clipping. Its state is in ``state_dict()``, but not in ``state``.
+        buckets: Runs the schedule of ``overlap.policy: dataflow`` with so many buckets: messages that do not depend on
+            each other are sent together, and with more than one bucket, during the backward pass. That takes a copy of
+            the gradients, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
+        one_hop: What a scenario sets as ``mesh.one_hop``: two replicas average by exchanging their payloads.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
 
@@ -330,6 +373,8 @@ class OrthDion(RuleOptimizerBase):
         find_unused_parameters: bool = False,
         wire: Mapping[str, str | Codec] | None = None,
         compression: Aggregation | Mapping[str, Any] | str | None = None,
+        buckets: int | None = None,
+        one_hop: bool = False,
         **settings: Any,
     ) -> None:
         super().__init__(
@@ -342,6 +387,8 @@ class OrthDion(RuleOptimizerBase):
             find_unused_parameters=find_unused_parameters,
             wire=wire,
             compression=compression,
+            buckets=buckets,
+            one_hop=one_hop,
         )
 
 
@@ -389,31 +436,4 @@ def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
         if grad.is_sparse:
             raise InputError(f"got a sparse gradient for {name!r}; expected a dense one")
         grads[param] = stack.to_shard(grad)
-    return grads
-
-
-def average_gradients(
-    targets: Sequence[Target], grads: dict[Tensor, Tensor], groups: ProcessGroups, encoding: Encoding | None
-) -> dict[Tensor, Tensor]:
-    """Return the gradient shards as their rules expect them, averaged or not. ``grad`` is not modified."""
-    program = _average(targets, grads, groups.replicas, encoding)
-    # `simdist launch` recognizes gradient traffic by this call site.
-    return run_program(program if encoding is None else encoding.apply_codecs(program), groups.by_axis)
-
-
-async def _average(
-    targets: Sequence[Target], grads: dict[Tensor, Tensor], replicas: Axis, encoding: Encoding | None
-) -> dict[Tensor, Tensor]:
-    compressed = {} if encoding is None else await encoding.compress(targets, grads)
-    grads = grads | compressed
-    buckets: dict[tuple[torch.dtype, torch.device], list[Tensor]] = defaultdict(list)
-    for stack, _, _ in targets:
-        for param in stack.params.values():
-            if replicas.size > 1 and not stack.syncs_replicas and param in grads and param not in compressed:
-                buckets[param.dtype, param.device].append(param)
-    flats = (torch.cat([grads[param].flatten() for param in params]) for params in buckets.values())
-    means = await together(*(replicas.mean(flat, wire="grads") for flat in flats))
-    for params, mean in zip(buckets.values(), means, strict=True):
-        for param, part in zip(params, mean.split([grads[param].numel() for param in params]), strict=True):
-            grads[param] = part.view(grads[param].shape)
     return grads

@@ -15,6 +15,7 @@ from simdist.optimizers.base import Rule
 from simdist.optimizers.cost_accounting import apply_update
 from simdist.optimizers.param_groups import Assignment, restore_unused_params
 from simdist.program import Worker
+from simdist.program.state_serialization import iter_tensors
 
 
 class ParamInfo(NamedTuple):
@@ -53,7 +54,11 @@ class ParamStack:
         rows: Length of dimension 0 in a padded shard.
         shard_axis: The name of the axis over which the rows are sharded, if any.
         state: The rule's state for the whole stack.
+        bucket: The index of the bucket in which the stack is updated during the backward pass.
     """
+
+    #: A class attribute, because earlier pickles lack it.
+    bucket = 0
 
     def __init__(self, assignment: Assignment, params: Mapping[str, Tensor], group: int, worker: Worker) -> None:
         self.assignment, self.group, self.worker = assignment, group, worker
@@ -84,19 +89,59 @@ class ParamStack:
     def _stack_params(self) -> Tensor:
         return self.assignment.joined({name: self.to_shard(param) for name, param in self.params.items()})
 
-    async def update(self, grads: Mapping[Tensor, Tensor], rule: Rule, lr: float, decay: float) -> None:
-        """Update the parameters that have a padded gradient shard in ``grads`` in place, and replace the state."""
-        a = replace(self.assignment, rule=rule, stack=replace(self.assignment.stack, decay=decay))
-        x, used = self._stack_params(), {name: param in grads for name, param in self.params.items()}
-        shards = {n: grads[p] if used[n] else torch.zeros_like(self.to_shard(p)) for n, p in self.params.items()}
-        worker = a.worker(self.worker).labelled("optimizer", a.stack.title)
-        new, state = await apply_update(a, x, a.joined(shards).to(x.dtype), self.state, lr, worker)
+    def prepare_update(self, settings: UpdateSettings) -> StackUpdate:
+        """Return an update that starts from a copy of the current parameters."""
+        return StackUpdate(self, settings, self._stack_params())
+
+
+class UpdateSettings(NamedTuple):
+    """What a parameter group sets for one step of a stack. ``negates`` flips the gradients, as ``maximize`` does."""
+
+    rule: Rule
+    lr: float
+    decay: float
+    negates: bool
+
+
+class StackUpdate:
+    """One step of a stack, which changes neither the parameters nor the state until :meth:`commit`."""
+
+    def __init__(self, stack: ParamStack, settings: UpdateSettings, x: Tensor) -> None:
+        self.stack = stack
+        self._settings = settings
+        self._x = x
+        self._state = stack.state
+        self._versions = [tensor._version for tensor in iter_tensors(stack.state)]
+        self._result: tuple[dict[str, Tensor], Any] | None = None
+
+    def is_current(self, settings: UpdateSettings) -> bool:
+        """Return whether the parameters, the state and the settings are still those from which the update started."""
+        stack = self.stack
+        versions = [tensor._version for tensor in iter_tensors(stack.state)]
+        is_same = settings == self._settings and stack.state is self._state and versions == self._versions
+        return is_same and torch.equal(stack._stack_params(), self._x)
+
+    async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
+        """Compute the new state, and the new value of each parameter that has a padded gradient shard in ``grads``."""
+        stack = self.stack
+        rule, lr, decay, negates = self._settings
+        a = replace(stack.assignment, rule=rule, stack=replace(stack.assignment.stack, decay=decay))
+        x = self._x
+        used = {name: param in grads for name, param in stack.params.items()}
+        shards = {n: grads[p] if used[n] else torch.zeros_like(stack.to_shard(p)) for n, p in stack.params.items()}
+        grad = a.joined({name: -shard for name, shard in shards.items()} if negates else shards).to(x.dtype)
+        worker = a.worker(stack.worker).labelled("optimizer", a.stack.title)
+        new, state = await apply_update(a, x, grad, self._state, lr, worker)
         worker.observations.clear()
         if not all(used.values()):
             flags = {name: torch.tensor(flag, device=x.device) for name, flag in used.items()}
-            new, state = restore_unused_params(a, flags, (x, self.state), (new, state))
-        self.state = state
-        for name, shard in a.parted(new).items():
-            if used[name]:
-                local = to_local(self.params[name])
-                local.copy_(shard[: len(local) if local.ndim else 1].reshape(local.shape))
+            new, state = restore_unused_params(a, flags, (x, self._state), (new, state))
+        self._result = {name: shard for name, shard in a.parted(new).items() if used[name]}, state
+
+    def commit(self) -> None:
+        """Overwrite the parameters in place and replace the state with the results of :meth:`compute`."""
+        assert self._result is not None
+        shards, self.stack.state = self._result
+        for name, shard in shards.items():
+            local = to_local(self.stack.params[name])
+            local.copy_(shard[: len(local) if local.ndim else 1].reshape(local.shape))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from copy import deepcopy
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
@@ -17,8 +18,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
+from simdist.optim.collectives import run_program
 from simdist.program import Axis, Worker
 from simdist.program.mesh import Mesh
+from simdist.program.transfer_labels import DEFAULT_OPTIONS, ExchangeOptions, Label
 
 Replicas: TypeAlias = nn.Module | DeviceMesh | dist.ProcessGroup | None
 
@@ -35,7 +38,11 @@ class ProcessGroups:
         by_axis: The process group of each axis, by name.
     """
 
-    def __init__(self, replicas: Replicas) -> None:
+    #: A class attribute, because earlier pickles lack it.
+    _options = DEFAULT_OPTIONS
+
+    def __init__(self, replicas: Replicas, options: ExchangeOptions = DEFAULT_OPTIONS) -> None:
+        self._options = options
         self.ddp: DistributedDataParallel | None = None
         group: object = replicas
         if isinstance(replicas, nn.Module):
@@ -54,7 +61,7 @@ class ProcessGroups:
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ProcessGroups:
         """Return a copy that uses the same process groups, which cannot be copied."""
-        copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"))
+        copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"), self._options)
         copy.by_axis, copy.ddp = dict(self.by_axis), deepcopy(self.ddp, memo)
         return copy
 
@@ -134,8 +141,26 @@ class ProcessGroups:
             assert dist.group.WORLD is not None
             self.by_axis[name] = dist.group.WORLD
         mesh = Mesh(replicas, shards, Axis.from_rank(name, count, index))
-        return Worker(index, count, mesh, seed, InlineOps(index, count))
+        return Worker(index, count, mesh, seed, InlineOps(index, count)).with_options(self._options)
+
+    def find_any(self, flags: Sequence[bool], device: torch.device) -> list[bool]:
+        """Return whether each flag is set on any shard of any replica. This communicates."""
+        counts = torch.tensor(flags, dtype=torch.int32, device=device)
+        for name in sorted(self.by_axis.keys() - {"workers"}, reverse=True):
+            counts = run_program(self._make_axis(name).sum(counts), self.by_axis)
+        return counts.bool().tolist()
+
+    def duplicate(self) -> dict[str, dist.ProcessGroup]:
+        """Return a new process group for each axis, whose collectives wait for no others. This communicates."""
+        return {
+            axis: dist.new_group(
+                dist.get_process_group_ranks(group), backend=dist.get_backend(group), use_local_synchronization=True
+            )
+            for axis, group in self.by_axis.items()
+        }
 
     def _make_axis(self, name: str) -> Axis:
         group = self.by_axis.get(name)
-        return Axis.from_rank(name, 1, 0) if group is None else Axis.from_rank(name, group.size(), group.rank())
+        if group is None:
+            return Axis.from_rank(name, 1, 0)
+        return Axis.from_rank(name, group.size(), group.rank(), Label(options=self._options))

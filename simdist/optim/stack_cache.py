@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from simdist.errors import InputError
+from simdist.optim.buckets import assign_buckets, split_by_bucket
 from simdist.optim.group_settings import have_same_layout, select_rule
 from simdist.optim.param_stack import ParamInfo, ParamStack
 from simdist.optim.process_groups import ProcessGroups
@@ -38,9 +39,16 @@ class StackCache:
 
     Attributes:
         views: The stacks with their entries in ``state``, in the same order on all ranks.
+        buckets: The number of buckets among which the stacks are divided, if any.
     """
 
-    def __init__(self, names: Mapping[Tensor, str], process_groups: ProcessGroups, seed: int) -> None:
+    #: A class attribute, because earlier pickles lack it.
+    buckets: int | None = None
+
+    def __init__(
+        self, names: Mapping[Tensor, str], process_groups: ProcessGroups, seed: int, buckets: int | None = None
+    ) -> None:
+        self.buckets = buckets
         self.views: list[StateViews] = []
         self._names, self._process_groups, self._seed = names, process_groups, seed
         self._layout = _Layout([], [], {})
@@ -59,6 +67,14 @@ class StackCache:
     def get_rule(self, stack: ParamStack) -> Rule:
         """Return the rule of the stack's group, with its current coefficients."""
         return self._layout.rules[stack.group]
+
+    def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
+        """Return whether no stack needs to be rebuilt. In that case, :meth:`get_rule` is up to date afterward."""
+        layout = self._read_layout(rule, groups, state)
+        is_same = len(layout.groups) == len(self._layout.groups)
+        if is_current := is_same and all(self._is_current(views, layout, state) for views in self.views):
+            self._layout = layout
+        return is_current
 
     @torch.no_grad()
     def refresh(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State, collective: bool) -> None:
@@ -149,11 +165,14 @@ class StackCache:
             if not isinstance(entry := saved.get(param, {}), Mapping):
                 raise InputError(f"got a {type(entry).__name__} as the state of {name!r}; expected a dict")
             alike[index, self._process_groups.find_shard_axis(name, param), param.dtype, param.device][name] = param
+        buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for (index, axis, _, _), params in alike.items():
-            for stack in self._make_stacks(layout, index, axis, params):
-                parts = partition_by_state(stack, saved, previous)
+            for whole in self._make_stacks(layout, index, axis, params):
+                parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)
                 for part in parts:
-                    yield from map(StateViews, self._make_stacks(layout, index, axis, part) if parts[1:] else [stack])
+                    for stack in self._make_stacks(layout, index, axis, part) if parts[1:] else [whole]:
+                        stack.bucket = max(buckets[param] for param in part.values())
+                        yield StateViews(stack)
 
     def _make_stacks(
         self, layout: _Layout, index: int, axis: str | None, params: dict[str, Tensor]

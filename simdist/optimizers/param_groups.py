@@ -69,6 +69,10 @@ class Assignment:
         worker = self._placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
 
+    def count_smallest_batch(self) -> int:
+        """Return :meth:`Rule.count_smallest_batch` in parameters, each of which may be several matrices or a slice."""
+        return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
+
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
         """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
         values = [local[name] for name in self.parameters]

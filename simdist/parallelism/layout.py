@@ -150,11 +150,7 @@ class Layout:
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
         """Return ``worker`` for the optimizer's requests on one stack, given that of :meth:`narrow_for_update`."""
-        if worker.scope is None:
-            return worker
-        matrices = a.rule.count_smallest_batch(a.stack)
-        # A parameter may hold several matrices, or be one slice of a matrix.
-        return self.narrow_scope(worker, a.parameters, -(-matrices * len(a.parameters) // len(a.stack.names)))
+        return worker if worker.scope is None else self.narrow_scope(worker, a.parameters, a.count_smallest_batch())
 
     def _unit(self, unit: Unit, reshard: bool | None) -> UnitLayout:
         pieces = tuple(self._piece(param) for param in unit.params)

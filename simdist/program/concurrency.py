@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from simdist.program.requests import Collective, Offer, Wave
@@ -20,6 +20,23 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
             axis serves one coroutine's collectives at a time, like a communicator, and the others wait their turn. If
             None, all coroutines run at once and their collectives on an axis are fused.
     """
+    return await _interleave(programs, at_once, dict if at_once is None else _select_one_per_axis)
+
+
+async def together_in_exchanges(*programs: Coroutine[Any, Any, Any]) -> list[Any]:
+    """Like :func:`together`, but a collective over replicas waits until all coroutines have reached one or finished.
+
+    All independent messages then cross between the replicas at once, however much local work precedes each.
+    """
+    return await _interleave(programs, None, _select_local_first)
+
+
+async def _interleave(
+    programs: Sequence[Coroutine[Any, Any, Any]],
+    at_once: int | None,
+    select: Callable[[Mapping[int, Wave]], dict[int, Wave]],
+) -> list[Any]:
+    """Run the coroutines, each time issuing the pending requests of those that ``select`` returns."""
     results: list[Any] = [None] * len(programs)
     waiting: dict[int, Wave] = {}
 
@@ -41,7 +58,7 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
                 started += 1
             if not waiting:
                 break
-            issued = dict(waiting) if at_once is None else _select_one_per_axis(waiting)
+            issued = select(waiting)
             flat = await issue_wave(tuple(request for wave in issued.values() for request in wave))
             offset = 0
             for i, wave in issued.items():
@@ -52,6 +69,17 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
         for program in programs:
             program.close()
     return results
+
+
+def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
+    """Select the waiting coroutines that have no collective over replicas, or else all, in argument order."""
+    waves = dict(sorted(waiting.items()))
+    local = {
+        i: wave
+        for i, wave in waves.items()
+        if not any(isinstance(request, Collective) and request.axis.name == "replicas" for request in wave)
+    }
+    return local or waves
 
 
 def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:

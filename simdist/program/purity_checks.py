@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import copy
 from typing import Any, TypeVar
 
@@ -19,6 +20,7 @@ T = TypeVar("T")
 
 #: :func:`check_purity` recognizes a dry run by a meta tensor.
 _PLAN_MARKER = torch.empty(0, device="meta")
+_shares_generator = ContextVar("shares_generator", default=False)
 
 
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
@@ -47,6 +49,11 @@ def _clone(value: Any) -> Any:
     return type(value)(map(_clone, value)) if type(value) in (list, tuple) else value
 
 
+def share_global_generator() -> None:
+    """Declare that other threads may use torch's global RNG, so that this one's use of it cannot be detected."""
+    _shares_generator.set(True)
+
+
 @contextmanager
 def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
     """Check that the enclosed code neither modifies ``given`` in place nor uses torch's global RNG.
@@ -62,7 +69,8 @@ def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
     """
     versions = [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.
-    generator = None if any(x.is_meta for x, _ in versions) else torch.default_generator.get_state()
+    is_skipped = _shares_generator.get() or any(x.is_meta for x, _ in versions)
+    generator = None if is_skipped else torch.default_generator.get_state()
     yield
     if any(x._version != version for x, version in versions):
         raise ProgramError(

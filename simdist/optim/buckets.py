@@ -1,0 +1,52 @@
+"""Division of a script's parameters into buckets, in the order in which the backward pass completes their gradients.
+
+A script has no FSDP units to go by, so each parameter group is divided evenly, from its end. A parameter in the wrong
+bucket only delays that bucket.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor
+
+from simdist.optim.param_stack import ParamStack
+from simdist.optim.param_state import describe_fields
+
+#: These belong to FSDP's root unit, which is reduced last. A tied head is not complete before then either.
+_LAST_ROLES = ("embedding", "head")
+
+
+def assign_buckets(groups: Mapping[Tensor, int], roles: Sequence[str], count: int) -> dict[Tensor, int]:
+    """Return each parameter's bucket, from 0 to ``count - 1``.
+
+    Args:
+        groups: The group index of each parameter, in the order of the model.
+        roles: The role of each group.
+    """
+    sizes = Counter(groups.values())
+    later = sizes.copy()
+    buckets = {}
+    for param, group in groups.items():
+        later[group] -= 1
+        buckets[param] = count - 1 if roles[group] in _LAST_ROLES else later[group] * count // sizes[group]
+    return buckets
+
+
+def split_by_bucket(
+    stack: ParamStack, parts: Sequence[dict[str, Tensor]], buckets: Mapping[Tensor, int]
+) -> list[dict[str, Tensor]]:
+    """Divide each part of a stack further, into whole multiples of the smallest batch that its rule allows."""
+    if any(field.kind == "opaque" for field in describe_fields(stack)):  # such a state loads only into the same stack
+        return list(parts)
+    grain = stack.assignment.count_smallest_batch()
+    result = []
+    for part in parts:
+        names = list(part)[::-1]
+        by_bucket: dict[int, list[str]] = defaultdict(list)
+        for first in range(0, len(names), grain):
+            batch = names[first : first + grain]
+            by_bucket[max(buckets[part[name]] for name in batch)] += batch
+        result += [{name: part[name] for name in reversed(batch)} for batch in by_bucket.values()]
+    return result

@@ -1,0 +1,80 @@
+"""The requests of an optimizer step: averaging the gradients over replicas, and updating the stacks."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from simdist.optim.collectives import run_program
+from simdist.optim.encoding import Encoding, Target
+from simdist.optim.param_stack import StackUpdate
+from simdist.program import Axis, together
+from simdist.program.concurrency import together_in_exchanges
+
+T = TypeVar("T")
+Gradients = Mapping[Tensor, Tensor]
+
+
+class StepProgram(NamedTuple):
+    """The step of some stacks. Its methods take the padded gradient shards, and modify neither them nor ``grad``.
+
+    Attributes:
+        updates: The update of each of ``targets``, which running the step computes but does not commit.
+        encoding: The codecs and compressors, whose state the step advances.
+    """
+
+    targets: Sequence[Target]
+    updates: Sequence[StackUpdate]
+    replicas: Axis
+    encoding: Encoding | None
+    factor_dtype: torch.dtype | None
+
+    def run_in_turn(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> None:
+        """Average the gradients first, and then update all stacks."""
+        means = self.average_gradients(grads, groups)
+        program = together(*(update.compute(means) for update in self.updates))
+        run_program(self._encode(program), groups, self.factor_dtype)
+
+    def average_gradients(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> Gradients:
+        """Return the gradient shards as their rules expect them, averaged or not."""
+        # `simdist launch` recognizes gradient traffic by this call site.
+        return run_program(self._encode(self._average(grads)), groups)
+
+    def run_in_exchanges(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> None:
+        """Send gradients and factors together, so that only a message that depends on another waits for it."""
+
+        async def average_and_update() -> None:
+            means = await self._average(grads)
+            await together_in_exchanges(*(one.compute(means) for one in self.updates if not one.stack.syncs_replicas))
+
+        own = [update.compute(grads) for update in self.updates if update.stack.syncs_replicas]
+        program = together_in_exchanges(average_and_update(), *own)
+        run_program(self._encode(program), groups, self.factor_dtype, fuses=True)
+
+    def _encode(self, program: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        return program if self.encoding is None else self.encoding.apply_codecs(program)
+
+    async def _average(self, grads: Gradients) -> Gradients:
+        programs = []
+        compressed: set[Tensor] = set()
+        if self.encoding is not None:
+            for batch in self.encoding.list_batches(self.targets, grads):
+                programs.append(self.encoding.compress(batch, grads))
+                compressed.update(param for param, _, _ in batch)
+        alike: dict[tuple[torch.dtype, torch.device], dict[Tensor, Tensor]] = defaultdict(dict)
+        for stack, _, _ in self.targets:
+            for param in stack.params.values():
+                if self.replicas.size > 1 and not stack.syncs_replicas and param in grads and param not in compressed:
+                    alike[param.dtype, param.device][param] = grads[param]
+        results = await together_in_exchanges(*programs, *map(self._average_flat, alike.values()))
+        return {**grads, **{param: mean for means in results for param, mean in means.items()}}
+
+    async def _average_flat(self, grads: Gradients) -> dict[Tensor, Tensor]:
+        mean = await self.replicas.mean(torch.cat([x.flatten() for x in grads.values()]), wire="grads")
+        parts = mean.split([x.numel() for x in grads.values()])
+        return {param: part.view(x.shape) for (param, x), part in zip(grads.items(), parts, strict=True)}
