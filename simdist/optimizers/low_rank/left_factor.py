@@ -187,7 +187,8 @@ async def _average_among_replicas(
 
     async def repeat() -> Tensor:
         terms = term.defer(lambda p: p.narrow(-3, divided, count - divided))
-        return await orthonormalize_owned(await replicas.mean(terms, part="P"))
+        u = await orthonormalize_owned(await replicas.mean(terms, part="P"))
+        return u.contiguous()  # like a gathered U, so that products with it round alike
 
     if divided in (0, count):
         return await (divide() if divided else repeat())

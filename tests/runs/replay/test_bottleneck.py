@@ -148,7 +148,7 @@ def test_a_larger_nccl_buffer_carries_proportionally_more_per_round_trip():
     for buffer in (4 * 2**20, 16 * 2**20):
         collectives = f"nccl(algorithm=ring, protocol=simple, buffer={buffer})"
         network = {"bandwidth": 1e12, "latency": "15ms", "collectives": collectives, "window": "1GB"}
-        seconds = replay(open_recording([((all_reduce(1000 * MB),),)]), build_conditions(network)).seconds
+        seconds = replay(open_recording([(all_reduce(1000 * MB),)]), build_conditions(network)).seconds
         assert seconds == pytest.approx(0.06 * 1000 * MB / (2 * buffer), rel=0.02)
 
 
