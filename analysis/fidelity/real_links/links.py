@@ -301,7 +301,8 @@ def _awake() -> Iterator[None]:
     spin = f"while kill -0 {os.getpid()} 2>/dev/null; do :; done"
     with ExitStack() as undo:
         for _ in range(os.cpu_count() or 1):
-            spinner = subprocess.Popen(["chrt", "--idle", "0", "sh", "-c", spin], start_new_session=True)
+            # In a session of its own, Linux's autogroups would give it as much CPU time as all other processes.
+            spinner = subprocess.Popen(["chrt", "--idle", "0", "sh", "-c", spin])
             undo.callback(_end, spinner)
         yield
 
