@@ -7,8 +7,10 @@ from typing import Any, NamedTuple
 from analysis.fidelity.training.model import WIDTH
 
 HOSTS = 2
-#: Sequences per host and step, with which the backward pass takes about as long as the transfer at 200 Mbit/s.
-BATCH = 32
+#: Sequences per host and step, with which the backward pass takes about as long as the transfer at 50 Mbit/s.
+BATCH = 96
+#: Jumbo frames, because the hosts have no CPU core to spare for the test bed's packets.
+MTU = 9000
 #: The largest absolute relative error of a step time.
 TARGET = 0.15
 #: One bucket overlaps nothing. Six give each block and the root their own.
@@ -32,6 +34,6 @@ class Link(NamedTuple):
     delay: float = 0.0
 
 
-LINKS = (Link(50e6), Link(100e6), Link(200e6), Link(500e6), Link(100e6, 0.02))
-#: Compute times are measured on this link, which is in no case.
+LINKS = (Link(25e6), Link(50e6), Link(100e6), Link(50e6, 0.02))
+#: The optimizer's compute time is measured on this link, which is in no case.
 PROFILED_LINK = Link(2e9)

@@ -1,4 +1,4 @@
-"""Measure steps of ``simdist.optim`` on throttled links, and their compute profiles, into ``data/``.
+"""Measure steps of ``simdist.optim`` on throttled links, into ``steps.csv``.
 
 Needs root, iproute2 and about five minutes (see :mod:`analysis.fidelity.real_links.links`).
 """
@@ -13,32 +13,20 @@ from typing import Any
 
 import pandas as pd
 
-from analysis.fidelity.overlap.cases import HOSTS, LINKS, PROFILED_LINK, Link
+from analysis.fidelity.overlap.cases import HOSTS, LINKS, MTU, PROFILED_LINK, Link
 from analysis.fidelity.real_links.links import Hosts
-from simdist.files.yaml_io import dump_yaml
 
 HERE = Path(__file__).parent
-STEPS_FILE = HERE / "data" / "steps.csv"
+STEPS_FILE = HERE / "steps.csv"
 LAUNCHES = 2
-
-
-def get_profile_file(method: str, buckets: int) -> Path:
-    """Return the path of the compute profile of a method and schedule."""
-    return HERE / "data" / f"profile_{method}_{buckets}.yaml"
 
 
 def measure() -> None:
     """Take all measurements, unless they exist."""
     if STEPS_FILE.exists():
         return
-    STEPS_FILE.parent.mkdir(exist_ok=True)
-    for hosts in _launch(PROFILED_LINK):
-        seconds = {
-            part: round(statistics.mean(one["profile"][part] for one in hosts), 6) for part in hosts[0]["profile"]
-        }
-        get_profile_file(hosts[0]["method"], hosts[0]["buckets"]).write_text(dump_yaml(seconds), "utf-8")
     rows = []
-    for link in LINKS * LAUNCHES:
+    for link in (PROFILED_LINK, *LINKS) * LAUNCHES:
         for hosts in _launch(link):
             ends = [max(times) for times in zip(*(one["ends"] for one in hosts), strict=True)]
             rows.append(
@@ -48,6 +36,7 @@ def measure() -> None:
                     **link._asdict(),
                     "seconds": statistics.median(end - start for start, end in pairwise(ends)),
                     "tx_bytes": statistics.mean(one["tx_bytes"] for one in hosts),
+                    **{part: statistics.mean(one["profile"][part] for one in hosts) for part in hosts[0]["profile"]},
                 }
             )
             print(rows[-1], flush=True)
@@ -57,5 +46,5 @@ def measure() -> None:
 def _launch(link: Link) -> Iterator[tuple[dict[str, Any], ...]]:
     """Return all hosts' results for each method and schedule. Connections do not return to slow start."""
     # Under real-time scheduling, a bucket's thread could not preempt the backward pass.
-    with Hosts(HOSTS, link.rate, delay=link.delay, cold=False, priority=None) as hosts:
+    with Hosts(HOSTS, link.rate, delay=link.delay, mtu=MTU, cold=False, priority=None) as hosts:
         return zip(*hosts.launch(HERE / "worker.py"), strict=True)

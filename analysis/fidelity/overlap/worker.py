@@ -24,7 +24,7 @@ from simdist.optimizers.config import OPTIMIZER
 
 #: The overlap starts in the second step, and DDP rebuilds its buckets there.
 WARMUP = 3
-STEPS = 9
+STEPS = 5
 
 
 def train(method: str, buckets: int) -> dict[str, Any]:
