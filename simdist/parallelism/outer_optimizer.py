@@ -13,11 +13,12 @@ from torch import Tensor
 
 from simdist.optimizers.cost_accounting import apply_update, prepare_updates
 from simdist.optimizers.param_groups import Assignment
+from simdist.optimizers.real_matrices import update_together
 from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
 from simdist.parallelism.replica import Replica, WorkerState
-from simdist.program import Worker, together
+from simdist.program import Worker
 from simdist.program.offers import uniform
 from simdist.program.state_serialization import iter_tensors
 
@@ -103,7 +104,7 @@ class Outer:
             apply_update(a, x, grad, rule, lr, label(a))
             for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
-        results = await together(*updates)
+        results = await update_together((a.stack for a in assignments), updates, worker)
         return state._replace(anchor=[x for x, _ in results], outer=[rule for _, rule in results])
 
     @uniform

@@ -72,14 +72,14 @@ async def _interleave(
 
 
 def _select_local_first(waiting: Mapping[int, Wave]) -> dict[int, Wave]:
-    """Select the waiting coroutines that have no collective over replicas, or else all, in argument order."""
-    waves = dict(sorted(waiting.items()))
-    local = {
-        i: wave
-        for i, wave in waves.items()
-        if not any(isinstance(request, Collective) and request.axis.name == "replicas" for request in wave)
-    }
-    return local or waves
+    """Select the coroutines that wait for a collective within the replica, else those that compute, else all."""
+
+    def rank(wave: Wave) -> int:
+        axes = {request.axis.name for request in wave if isinstance(request, Collective)}
+        return 2 if "replicas" in axes else 0 if axes else 1
+
+    first = min(map(rank, waiting.values()))
+    return {i: wave for i, wave in sorted(waiting.items()) if rank(wave) == first}
 
 
 def _select_one_per_axis(waiting: Mapping[int, Wave]) -> dict[int, Wave]:

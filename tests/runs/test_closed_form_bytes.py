@@ -116,7 +116,7 @@ def closed_form(
             # Momentum rows go to the owners and updates come back; under DDP only the updates are sent.
             total["optimizer", "shards"] += shard_axis(2 * dealt * rows * n * factors)
             if shards == 1:
-                total["optimizer", "replicas"] += replica_axis(dealt * m * n * factors)
+                total["optimizer", "replicas"] += replica_axis(count * m * n * factors)
             if optimizer == "normuon":  # two squared norms of every matrix, by one all-reduce
                 total["optimizer", "shards"] += 2 * shard_axis(2 * dealt * statistics)
         elif optimizer in ("muon gather", "orth_dion svd"):
@@ -128,12 +128,16 @@ def closed_form(
             total["optimizer", "shards"] += shard_axis(2 * dealt * ceil(0.5 * rows) * n * factors)
             if shards == 1:  # along the shorter side of whole matrices
                 chosen = ceil(0.5 * min(m, n)) * max(m, n)
-                total["optimizer", "replicas"] += replica_axis(dealt * chosen * factors)
+                total["optimizer", "replicas"] += replica_axis(count * chosen * factors)
         elif "dion" in optimizer:
             # P is n x r and is scattered to the owners, which return U; W is this worker's rows x r.
             r = rank_of(optimizer)
             synced = factors_sync_replicas(optimizer, (m, n), replicas)
-            total["optimizer", "shards"] += shard_axis(2 * dealt * n * r * factors)
+            is_sliced = synced and count < dealt
+            piece = ceil(n * r / shards)
+            # Shards that own unequally many each average a slice of every P, which an all-to-all then moves.
+            scattered = (count * shards + dealt) * piece if is_sliced else dealt * n * r
+            total["optimizer", "shards"] += shard_axis((scattered + dealt * n * r) * factors)
             # r norms, or an r x r Gram matrix per pass (block_qr with blocks of one: a number per column and pass)
             numbers = {
                 "dion": r,
@@ -147,15 +151,17 @@ def closed_form(
             else:
                 total["optimizer", "shards"] += 2 * shard_axis(dealt * numbers.get(optimizer, 2 * r * r) * statistics)
             if optimizer == "dion averaged" and synced:
-                total["optimizer", "replicas"] += 2 * replica_axis(dealt * rows * n * factors)
+                total["optimizer", "replicas"] += 2 * replica_axis(count * rows * n * factors)
             if shards > 1 and synced:
-                total["optimizer", "replicas"] += 2 * replica_axis((dealt // shards * n + dealt * rows) * r * factors)
+                left = count * piece if is_sliced else count // shards * n * r
+                total["optimizer", "replicas"] += 2 * replica_axis((left + count * rows * r) * factors)
             elif shards == 1 and synced:
-                total["optimizer", "replicas"] += 2 * replica_axis(dealt * (m + n) * r * factors)
+                left = ceil(count * n * r / replicas) * replicas
+                total["optimizer", "replicas"] += 2 * replica_axis((left + count * m * r) * factors)
             elif shards == 1:
                 # microsoft/dion: the longer side
                 side = max(m, n) if optimizer.startswith("dion") else n
-                total["optimizer", "replicas"] += replica_axis(dealt * side * r * factors)
+                total["optimizer", "replicas"] += replica_axis(count * side * r * factors)
     return +total
 
 

@@ -91,15 +91,15 @@ def test_factor_bytes_follow_the_closed_form(replicas, shards):
     def size(length):
         return ceil(length / 2) + 4 * ceil(length / 16)
 
-    owners = shards if shards > 1 else replicas
     saved = 0
     for matrices, m, n in ((4, 16, 16), (2, 20, 16), (1, 16, 20)):
-        count = ceil(matrices / owners) * owners
-        owned = count // shards
-        factors = (owned, owned if shards > 1 else matrices, n * 2), (count, matrices, ceil(m / shards) * 2)
-        for padded, messages, length in factors:
+        # Shards divide the matrices of P if they can, and otherwise the elements of each.
+        left = (matrices, ceil(n * 2 / shards)) if matrices % shards else (matrices // shards, n * 2)
+        for messages, length in (left, (matrices, ceil(m / shards) * 2)):
             encoded = size(length) if replicas == 2 else 2 * (replicas - 1) * size(ceil(length / replicas))
-            saved += shards * (2 * (replicas - 1) * 4 * padded * length - replicas * messages * encoded)
+            saved += shards * messages * (2 * (replicas - 1) * 4 * length - replicas * encoded)
+        if shards == 1:  # replicas divide the elements of a plain P evenly
+            saved += 2 * (replicas - 1) * 4 * (-matrices * n * 2 % replicas)
     assert count_sent(None) - count_sent("int4(bucket=16)") == saved
 
 

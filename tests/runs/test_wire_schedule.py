@@ -155,6 +155,16 @@ def test_a_method_waits_for_the_latency_once_for_each_dependent_message(changes,
     assert count_crossing_bytes(estimate) <= 1.01 * count_crossing_bytes(plan_cycle(2, shards, **changes))
 
 
+@pytest.mark.parametrize(("replicas", "shards"), [(2, 4), (4, 1)])
+def test_leaving_out_the_padding_adds_no_wait(replicas, shards):
+    def count_latencies(pads):
+        changes = {"optimizer": ORTH_DION, "mesh.send_padding": pads, "network.latency": 10, "workload.depth": 2}
+        estimate = plan_cycle(replicas, shards, **changes)
+        return retime_step(estimate, override(estimate.scenario, {"network.latency": 11})) - estimate.step_seconds
+
+    assert count_latencies(False) == pytest.approx(count_latencies(True), abs=0.01)
+
+
 @pytest.mark.parametrize(
     "changes",
     [

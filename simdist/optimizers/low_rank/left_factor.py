@@ -30,7 +30,8 @@ from simdist.optimizers.base import Stack
 from simdist.optimizers.cost_accounting import record_compute
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange
 from simdist.optimizers.real_matrices import count_sent_matrices, gather_from_replicas
-from simdist.program import Worker, together
+from simdist.program import Worker
+from simdist.program.concurrency import together_in_exchanges
 from simdist.program.random import normal
 
 LeftFactorName = Literal["householder", "rcqr", "cqr"]
@@ -178,6 +179,7 @@ async def _average_among_replicas(
     """Return U for the first ``count`` matrices of unsharded replicas, which divide as many as they can."""
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size
+    rest = (count - divided, term.m.shape[-1], term.basis.shape[-1])
 
     async def divide() -> Tensor:
         terms = term.defer(lambda p: p.narrow(-3, 0, divided))
@@ -185,14 +187,24 @@ async def _average_among_replicas(
         u: Tensor = await replicas.all_gather(await orthonormalize_owned(p), dim=-3, part="P")
         return u
 
+    async def average_rest() -> Tensor:
+        if replicas.one_hop:
+            mean: Tensor = await replicas.mean(term.defer(lambda p: p.narrow(-3, 0, count)), part="P")
+            return mean
+        # The two halves of an all-reduce can each travel with a message of the divided matrices.
+        size = math.prod(rest)
+        terms = term.defer(lambda p: pad(p[..., divided:count, :, :].flatten(-3), (0, -size % replicas.size)))
+        slices = await replicas.reduce_scatter(terms, dim=-1, mean=True, part="P")
+        flat: Tensor = await replicas.all_gather(slices, dim=-1, part="P")
+        return flat[..., :size].reshape(*flat.shape[:-1], *rest)
+
     async def repeat() -> Tensor:
-        terms = term.defer(lambda p: p.narrow(-3, divided, count - divided))
-        u = await orthonormalize_owned(await replicas.mean(terms, part="P"))
+        u = await orthonormalize_owned(await average_rest())
         return u.contiguous()  # like a gathered U, so that products with it round alike
 
     if divided in (0, count):
         return await (divide() if divided else repeat())
-    return torch.cat(await together(divide(), repeat()), -3)
+    return torch.cat(await together_in_exchanges(divide(), repeat()), -3)
 
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
