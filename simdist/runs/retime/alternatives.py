@@ -65,7 +65,7 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
             return [Alternative("under other assumptions", {}, None, _explain(quote_label(method.label), error))]
     subjects = find_subjects(comparison.shown_runs)
     alternatives = []
-    for variation in _list_variations([*settings.values()]):
+    for variation in _list_variations([*settings.values()], simulator.sends_updates):
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
             if variation.key not in subjects and any(changes.values()):
@@ -79,9 +79,10 @@ def _explain(subject: str, error: InputError) -> str:
     return f"{subject} cannot be retimed: {str(error).partition(';')[0]}"
 
 
-def _list_variations(settings: list[Conditions]) -> Iterator[_Variation]:
-    is_sharded = any(one.mesh.shards > 1 for one in settings)
-    yield _Variation("with overlap", "overlap.policy", partial(_enable_overlap, "fsdp" if is_sharded else "ddp"))
+def _list_variations(settings: list[Conditions], sends_updates: bool) -> Iterator[_Variation]:
+    # PyTorch's own schedules would overlap only the rivals' gradients.
+    policy = "dataflow" if sends_updates else "fsdp" if any(one.mesh.shards > 1 for one in settings) else "ddp"
+    yield _Variation("with overlap", "overlap.policy", partial(_enable_overlap, policy))
     yield _Variation("without overlap", "overlap.policy", _disable_overlap)
     # A profile holds measured times, which have no range.
     if ranges := [find_compute_range(one.compute) for one in settings if one.compute.profile is None]:

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.results.compare.budgets import merge_totals
@@ -18,10 +19,12 @@ from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
 from simdist.results.io.schemas import Column
 from simdist.runs.replay.bandwidth_curve import TOLERANCE, BandwidthCurve
+from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
+from simdist.timing.overlap.bucket_stages import crosses_replicas
 
 #: An event-driven run with more waves over all workers is not retimed, because each bandwidth would take seconds.
 MAX_WAVES = 200_000
@@ -43,9 +46,14 @@ class RunSimulator:
         estimates: whether the first cycles of an event-driven run stand for its other steps, as in a search over
             bandwidths. The result is scaled to the run's known times, and only ``simulated_seconds`` follows the
             overrides.
+
+    Attributes:
+        sends_updates: whether, in any loaded run, the optimizer sends messages between replicas that could overlap
+            with the backward pass.
     """
 
     def __init__(self, estimates: bool = False) -> None:
+        self.sends_updates = False
         self._estimates = estimates
         self._settings: dict[Run, Conditions] = {}
         self._keys: dict[Run, Hashable] = {}
@@ -145,6 +153,7 @@ class RunSimulator:
 
     def _open_recording(self, run: Run, settings: Conditions) -> Callable[[Conditions], _Times]:
         steps = read_repeated_steps(run.path, settings, run.summary)
+        self.sends_updates |= _sends_updates(steps.recording.busiest_ops)
         log = steps.recording.stored
         if not isinstance(log, EventLog):
             return steps.simulate_times
@@ -161,6 +170,11 @@ class RunSimulator:
             raise too_large
         estimate = steps.estimate_ends if is_repeated else times.estimate_ends
         return lambda conditions: ({"simulated_seconds": estimate(conditions)}, times.simulated_steps)
+
+
+def _sends_updates(steps: Sequence[StepOps]) -> bool:
+    ops = (op for wave, _ in count_waves(steps) for op in wave if isinstance(op, CollectiveOp))
+    return any(op.purpose == "optimizer" and op.scope is not None and crosses_replicas(op) for op in ops)
 
 
 def _find_neighbors(rates: Sequence[float], rate: float) -> Sequence[float]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.files.folder_format import infer_format, read_json_or_empty
 from simdist.files.yaml_io import dump_yaml
 from simdist.named_config import to_plain_data
 from simdist.results.imported_losses import describe_estimate, describe_files
@@ -40,6 +41,8 @@ MAX_TRACED_NETWORKS = 10
 _WRITTEN = frozenset({"network.yaml", "steps.parquet", "ledger.parquet", "trace.json", "summary.json"})
 #: Seconds to wait for another command that is writing to the same parent folder.
 LOCK_TIMEOUT_SECONDS = 60.0
+#: The first format of run folders whose operations name the parameters that they work on.
+_FORMAT_WITH_SCOPES = 5
 
 
 class _SettingsFormatter:
@@ -185,6 +188,9 @@ def retime_run(
     notes += [line for point in points for line in find_missing_units(point.scenario.network)]
     if saved.compute.compresses_free and "compute.codec" not in over:
         notes.append("Encoding, decoding and compression are assumed to take no time (compute.codec)")
+    needs_scopes = saved.mesh.replicas > 1 and any(point.scenario.overlap.overlaps_updates for point in points)
+    if needs_scopes and infer_format(read_json_or_empty(run / "environment.json")) < _FORMAT_WITH_SCOPES:
+        notes.append(f"{run.name}: an earlier release recorded no dependencies, so it overlaps only as under fsdp")
     if saved.mesh.stages > 1 and explained:
         notes.append(BUBBLES_NOTE)
     if source := describe_files([recorded.summary]):

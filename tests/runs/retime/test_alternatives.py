@@ -45,7 +45,7 @@ def pair(tmp_path_factory):
 def test_each_alternative_equals_the_report_with_its_settings(pair):
     stated = build_comparison([pair], explained=True)
     assert {one.name: dict(one.changes) for one in stated.alternatives} == {
-        "with overlap": {"overlap.policy": "fsdp"},
+        "with overlap": {"overlap.policy": "dataflow"},
         "with 9% less compute time": {"compute.scale": 0.91},
         "with 7% more compute time": {"compute.scale": 1.07},
         "at 30 ms latency": {"network.latency": "30ms"},
@@ -71,7 +71,7 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
         (
             {"network": {"topology": "star"}, "mesh.shards": 1, "compute": {"device": "h100"}},
             {
-                "with overlap": {"overlap.policy": "ddp"},
+                "with overlap": {"overlap.policy": "dataflow"},
                 "with 30% less compute time": {"compute.scale": 0.7},
                 "with 30% more compute time": {"compute.scale": 1.3},
                 "at 30 ms latency": {"network.latency": "15ms"},
@@ -90,6 +90,12 @@ def test_each_alternative_equals_the_report_with_its_settings(pair):
 def test_alternatives_follow_from_the_stated_assumptions(tmp_path, settings, expected):
     plan_pair(tmp_path, **settings)
     assert list_changes(tmp_path) == expected
+
+
+@pytest.mark.parametrize(("shards", "policy"), [(1, "ddp"), (2, "fsdp")])
+def test_methods_that_send_only_gradients_get_the_overlap_of_pytorch(tmp_path, shards, policy):
+    plan_run(tmp_path, "AdamW", **{"network.site_size": shards, "mesh.shards": shards})
+    assert list_changes(tmp_path)["with overlap"] == {"overlap.policy": policy}
 
 
 def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
