@@ -171,6 +171,12 @@ def parse_call(kind: str, text: str) -> tuple[str, dict[str, str]]:
     return call["name"], settings
 
 
+def format_call(name: str, arguments: Mapping[str, str]) -> str:
+    """Return ``name(key=value, ...)``, the inverse of :func:`parse_call`."""
+    listed = ", ".join(f"{key}={value}" for key, value in arguments.items())
+    return f"{name}({listed})" if listed else name
+
+
 def to_absolute_import_path(name: str) -> str:
     """Make the file in a ``file.py:Name`` import path absolute. Other names are returned unchanged.
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from pydantic import model_validator
 
 from simdist.errors import InputError, warn_deprecated
-from simdist.registry import parse_call
+from simdist.registry import format_call, parse_call
 from simdist.settings import Settings
 
 S = TypeVar("S", bound="KeyAliases")
@@ -38,12 +38,6 @@ def rename_keys(data: Mapping[str, Any], renamed: Mapping[str, str], warn: bool 
             warn_deprecated(old, new)
         result[new] = value
     return result
-
-
-def format_call(name: str, arguments: Mapping[str, str]) -> str:
-    """Return ``name(key=value, ...)``, the inverse of :func:`simdist.registry.parse_call`."""
-    listed = ", ".join(f"{key}={value}" for key, value in arguments.items())
-    return f"{name}({listed})" if listed else name
 
 
 def translate_collectives(text: str, *, warn: bool = True) -> str:

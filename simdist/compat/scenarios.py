@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from simdist.compat.keys import NETWORK_KEYS, format_call, rename_keys, translate_collectives
-from simdist.registry import parse_call
+from simdist.compat.keys import NETWORK_KEYS, rename_keys, translate_collectives
+from simdist.registry import format_call, parse_call
 
 #: keys that b096ffa always saved and that hand-written scenarios do not list together
 _SAVED_KEYS = {

@@ -7,10 +7,9 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from simdist.compat.keys import format_call
 from simdist.errors import InputError
 from simdist.network.bottleneck_links import scale_rates
-from simdist.registry import parse_call
+from simdist.registry import format_call, parse_call
 from simdist.runs.estimate.core import RunEstimate, SimulatorCache
 from simdist.runs.estimate.core import plan as estimate_run
 from simdist.runs.estimate.memory_fit import change_plan
