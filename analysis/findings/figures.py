@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from analysis.findings.recompute import HERE, LOW_RANK, read
+from analysis.findings.recompute import HERE, LOW_RANK, read, step_seconds
 from simdist.results.compare.comparison import compare_runs
 from simdist.results.compare.one_site import OneSiteTimes
 from simdist.results.figures.comparison import FIGURE_BUILDERS
@@ -22,15 +22,15 @@ METHODS = ("AdamW", "Muon", "Dion", LOW_RANK)
 
 def runs() -> Iterator[Run]:
     """Yield the reported runs with the columns that the bandwidth figures need."""
-    losses, seconds = read("large", "losses"), read("large", "seconds")
+    losses = read("large", "losses")
+    seconds = step_seconds("large", "overlapped")
     for method in METHODS:
         for seed, curve in losses[losses.method == method].groupby("seed"):
             retimed = []
             steps = np.arange(1.0, curve.step.max() + 1)
             measured = curve.set_index("step").val_loss.reindex(steps).to_numpy()
-            for rate, clock in seconds[seconds.method == method].groupby("bandwidth"):
-                passed = np.interp(steps, [0, *clock.step], [0, *clock.seconds])
-                columns = {"step": steps, "val_loss": measured, "simulated_seconds": passed}
+            for rate, each in seconds.loc[method].items():
+                columns = {"step": steps, "val_loss": measured, "simulated_seconds": steps * each}
                 scenario = {"label": method, "seed": seed, "network": {"bandwidth": float(rate)}}
                 retimed.append(Retiming(HERE, float(rate), get_conditions(scenario), columns))
             summary = {"status": "done", "loss_unit": "nats per byte", "bottleneck_bytes_per_step": None}

@@ -122,7 +122,8 @@ def _in_equal_time() -> Methods:
 
 def _main_job() -> Scenario:
     job = bandwidth_vs_convergence.scenario()
-    return override(FIRST.base, {"workload": job.workload, "steps": job.steps, "evaluation.every": 20})
+    plain = {"overlap": "none", "mesh.one_hop": False}  # retime.py times the same steps under the better schedule
+    return override(FIRST.base, {"workload": job.workload, "steps": job.steps, "evaluation.every": 20, **plain})
 
 
 def _alone(base: Scenario) -> Scenario:

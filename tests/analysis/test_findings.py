@@ -12,9 +12,11 @@ import pandas as pd
 import pytest
 
 import simdist
-from analysis.findings import collect, figures, overlap, recompute, studies
+from analysis.findings import collect, figures, recompute, retime, studies
+from analysis.findings.step_times import measure_methods
 from simdist.results.compare.best_method import build_target_map
 from simdist.results.compare.comparison import compare_runs
+from simdist.scenario.overrides import override
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.loading import apply_quick_overrides
 from simdist.studies.validation import check_study
@@ -110,7 +112,7 @@ def test_the_map_says_what_the_tables_say(target: float) -> None:
     found = build_target_map(compare_runs([*figures.runs()]), np.array([target]))
     assert found is not None
     steps = recompute.steps_until("large", target, figures.METHODS)
-    for bandwidth, seconds in recompute.step_seconds("large", "seconds").items():
+    for bandwidth, seconds in recompute.step_seconds("large", "overlapped").items():
         ahead, _ = recompute.first(steps, seconds)
         verdict = found.ranking.at(0, int(np.abs(np.log(found.rates / bandwidth)).argmin()))
         assert verdict is not None
@@ -120,8 +122,8 @@ def test_the_map_says_what_the_tables_say(target: float) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_steps_still_take_what_the_tables_say() -> None:
-    retimed = overlap.simulate_steps("none", "fsdp").astype({"bandwidth": int})
-    for policy, name in (("none", "seconds"), ("fsdp", "overlapped")):
-        found = retimed[retimed.policy == policy].set_index(["method", "bandwidth"])
-        expected = recompute.step_seconds("large", name).stack()
-        assert (found.seconds / found.step).to_dict() == pytest.approx(expected.to_dict(), rel=1e-4)
+    study = studies.large()
+    plain = {label: override(study.base, changes) for label, changes in study.methods.items()}
+    for scenarios, name in ((plain, "seconds"), (retime.apply_schedule(study), "overlapped")):
+        found = measure_methods(scenarios, studies.BANDWIDTHS).set_index(["method", "bandwidth"]).step_seconds
+        assert found.to_dict() == pytest.approx(recompute.step_seconds("large", name).stack().to_dict(), rel=1e-4)

@@ -52,7 +52,7 @@ def test_wins_solve_compute_plus_bits_over_bandwidth(rival, expected):
 @pytest.mark.slow
 def test_tables_and_figure_are_built_from_the_csv_files(tmp_path):
     results = outcomes.StudyResults.read(HERE)
-    assert results.runs.groupby("method").size().to_dict() == dict.fromkeys(design.build_arms(), 3 * 3 * 8)
+    assert results.runs.groupby("method").size().to_dict() == dict.fromkeys(design.build_arms(), 3 * 3 * 25)
     assert outcomes.format_tables(results) == (HERE / "tables.md").read_text(encoding="utf-8")
     draw_figure(results, tmp_path / "figure.png")
     assert (tmp_path / "figure.png").stat().st_size
@@ -70,7 +70,7 @@ def test_every_figure_of_the_page_is_in_the_tables():
 def test_rankings_adapt_the_best_recipe_to_the_tables(model):
     """``tests/pages/test_measured_settings.py`` compares all other settings."""
     (scenario,) = build_plan_scenarios(model, {"mesh.replicas": 2}, {}).values()
-    best = outcomes.find_best_recipe(outcomes.summarize_endings(pd.read_csv(HERE / "budgets.csv")))
+    best = outcomes.find_best_recipe(outcomes.summarize_endings(outcomes.StudyResults.read(HERE).runs))
     arm = design.build_arms(scenario.workload.width, scenario.workload.tied)[best]
     (candidate,) = (one for one in list_candidates(scenario) if one.label == "Orth-Dion, 4-bit")
     measured, planned = (override(scenario, one.settings) for one in (arm, candidate))

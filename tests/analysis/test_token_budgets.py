@@ -28,11 +28,10 @@ def test_study_has_20_tokens_per_parameter_and_branches_every_arm():
 def test_arm_exports_its_own_trials_and_budgets(tmp_path):
     grid = {"optimizer.lr": [0.1, 0.2]}
     tuning = {"methods": {"A": grid, "B": grid}, "seeds": [7], "trials": 2}
-    study = make_study(methods={"A": {}, "B": {}}, tuning=tuning, networks={"network.bandwidth": ["1Mbit/s"]})
+    study = make_study(methods={"A": {}, "B": {}}, tuning=tuning)
     tables = arms.run_arm(study, "B", tmp_path / "out", tmp_path / "csv")
     assert pd.read_csv(tables / "tuning.csv")["method"].tolist() == ["B", "B"]
     rows = pd.read_csv(tables / "budgets.csv", index_col="steps")
     assert rows.index.tolist() == [4, 8, 16]
-    [summary] = map(read_summary, tmp_path.glob("out/B/runs/B,seed=0/retimed/*"))
-    expected = [summary[key] for key in ("final_val_loss", "simulated_seconds", "sent_bytes_total")]
-    assert rows.loc[8, ["val_loss", "seconds", "slow_link_bytes"]].tolist() == pytest.approx(expected)
+    summary = read_summary(tmp_path / "out/B/runs/B,seed=0")
+    assert rows.val_loss[8] == pytest.approx(summary["final_val_loss"])

@@ -55,7 +55,7 @@ def build_tuned_method(study, folder, method):
 
 @cache
 def read_recipe_runs():
-    return pd.read_csv(FINDINGS / "recipes" / "budgets.csv")
+    return outcomes.StudyResults.read(FINDINGS / "recipes").runs
 
 
 @cache
@@ -132,6 +132,7 @@ def list_script_claims(script, study, folder, methods, exceptions):
 
 
 ONE_SHARD = {"wire.factors": "it has no effect on the study's mesh, which has no shards"}
+ONE_HOP = {"mesh.one_hop": "it changes only the rounding of the mean, and the study is timed with it"}
 RANK_MISMATCH = {
     **dict.fromkeys(["optimizer.rank", "optimizer.rank_fraction"], "rank 16 is a quarter of the width"),
     **dict.fromkeys(["mesh", "workload.batch"], "four workers divide the same global batch"),
@@ -160,7 +161,7 @@ CLAIMS = [
         apply_momentum_form,
         {"optimizer.form": "the study spells out the settings that it stands for"},
     ),
-    *list_script_claims(bandwidth_vs_convergence, studies.large, "alone", bandwidth_vs_convergence.BEST, {}),
+    *list_script_claims(bandwidth_vs_convergence, studies.large, "alone", bandwidth_vs_convergence.BEST, ONE_HOP),
     *list_script_claims(
         low_communication,
         low_communication_study.study,

@@ -6,12 +6,14 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from analysis.findings.recipes import design as recipes
-from simdist import StudySettings, TuningSettings
+from simdist import Scenario, StudySettings, TuningSettings
 from simdist.scenario.overrides import override
 
 #: Micro-batches of 1,024 tokens between synchronizations. The first is tuned first, and the others start from it.
 INTERVALS = (12, 4, 36)
 MAX_TRIALS = 40
+#: Each ``network.latency`` with the one-way latency between the sites, which crosses two links of the star.
+LATENCIES = {"500us": "1ms", "15ms": "30ms"}
 RECIPE = "Orth-Dion"
 INNER = "Orth-Dion inner"
 OUTER = "Orth-Dion outer"
@@ -76,7 +78,7 @@ def format_label(method: str, interval: int) -> str:
 
 def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
     """Return the arms by label, in the order of training. The arguments are those of the recipe study's arms."""
-    earlier = {label: arm.settings for label, arm in recipes.build_arms(width, tied).items()}
+    earlier = recipes.build_settings(width, tied)
     muon = earlier["Muon"]["optimizer"]
     factors = earlier[BEST_RECIPE]["optimizer"]
     batch_methods = {
@@ -107,14 +109,18 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
     return {arm.label: arm for arm in arms}
 
 
-def build_study(arm: Arm, tuned: Mapping[str, Mapping[str, float]], quick: bool = False) -> StudySettings:
-    """Return the study of one arm.
+def build_settings(width: int, tied: bool) -> dict[str, dict[str, Any]]:
+    """Return each arm's overrides for a plan of another model."""
+    # A sharded replica divides Muon's work among its own shards, which sends nothing to the other.
+    muon = recipes.build_settings(width, tied)["Muon"]
+    return {
+        label: {**(muon if arm.method == "Muon" else arm.settings), "accumulate": arm.accumulate}
+        for label, arm in build_arms(width, tied).items()
+    }
 
-    Args:
-        tuned: The values that the finished arms chose, by label.
-        quick: Whether to return a smoke test, which tunes one key.
-    """
-    earlier = recipes.build_study(recipes.BASELINE, {})
+
+def build_base(arm: Arm, quick: bool = False) -> Scenario:
+    """Return the job that an arm's settings apply to."""
     steps = (_QUICK_STEPS if quick else recipes.STEPS) // arm.accumulate
     changes: dict[str, Any] = {
         "steps": steps,
@@ -124,6 +130,17 @@ def build_study(arm: Arm, tuned: Mapping[str, Mapping[str, float]], quick: bool 
     }
     if quick:
         changes |= {"workload.corpus": "stdlib", "workload.batch": 1, "workload.validation_batches": 1}
+    return override(recipes.build_study(recipes.BASELINE, {}).base, changes)
+
+
+def build_study(arm: Arm, tuned: Mapping[str, Mapping[str, float]], quick: bool = False) -> StudySettings:
+    """Return the study of one arm.
+
+    Args:
+        tuned: The values that the finished arms chose, by label.
+        quick: Whether to return a smoke test, which tunes one key.
+    """
+    earlier = recipes.build_study(recipes.BASELINE, {})
     settings = dict(arm.settings)
     if arm.method == OUTER:
         settings["schedule.outer.auxiliary.momentum"] = tuned[format_label(recipes.LOCAL, arm.interval)].get(
@@ -133,7 +150,7 @@ def build_study(arm: Arm, tuned: Mapping[str, Mapping[str, float]], quick: bool 
     grids = {key: axis.list_values(starts.get(key, axis.start)) for key, axis in arm.axes.items()}
     return StudySettings(
         name="intervals",
-        base=override(earlier.base, changes),
+        base=build_base(arm, quick),
         methods={arm.label: settings},
         tuning=TuningSettings(
             over={_LR: grids[_LR]} if quick else grids, seeds=(100,), trials=3 if quick else MAX_TRIALS

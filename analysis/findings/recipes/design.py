@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from scenarios import orth_dion_ranks
 from simdist import StudySettings, TuningSettings
 from simdist.scenario.overrides import override
+from simdist.studies.loading import apply_quick_overrides
 
 STEPS = 1440
 TRIALS_PER_KEY = 4
@@ -17,12 +18,12 @@ LOCAL = "MuLoCo"
 RECIPE = "Orth-Dion"
 #: Arms whose losses are also those of one site at the same global batch.
 EXACT = (BASELINE, "Muon")
-BANDWIDTHS = [*(f"{rate}Mbit/s" for rate in (1, 3, 10, 30, 100, 300)), "1Gbit/s", "10Gbit/s"]
 
 _BASE = {
     "steps": STEPS,
     "workload.corpus": "torch",
     "workload.validation_batches": 64,
+    "mesh.one_hop": False,
     "compression": {},
     "wire": {"grads": "bf16", "factors": "bf16"},
     "lr_schedule.warmup": 20,
@@ -38,7 +39,6 @@ _QUICK = {
     "tuning.trials": 3,
     "budgets": [0.5, 1],
     "seeds": [0],
-    "networks": {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]},
 }
 _CODECS = {16: "bf16", 8: "int8(bucket=64)", 4: "int4(bucket=64)"}
 _AUXILIARY_LR = {"optimizer.auxiliary.lr": [0.005, 0.01, 0.02]}
@@ -95,16 +95,21 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
     return arms
 
 
-def build_study(label: str, inherited: Mapping[str, float]) -> StudySettings:
-    """Return the study of one arm, given the values that its parent's tuning chose."""
+def build_settings(width: int, tied: bool) -> dict[str, dict[str, Any]]:
+    """Return each arm's overrides for a plan of another model."""
+    return {label: arm.settings for label, arm in build_arms(width, tied).items()}
+
+
+def build_study(label: str, inherited: Mapping[str, float], quick: bool = False) -> StudySettings:
+    """Return the study of one arm, or its smoke test, given the values that its parent's tuning chose."""
     arm = build_arms()[label]
-    return StudySettings(
+    study = StudySettings(
         name="recipes",
         base=override(orth_dion_ranks.scenario(), _BASE),
         methods={label: {**arm.settings, **inherited}},
         tuning=TuningSettings(over=dict(arm.grid), seeds=(100,), trials=TRIALS_PER_KEY * max(1, len(arm.grid))),
         seeds=(0, 1, 2),
         budgets=(1 / 4, 1 / 2, 1),  # each ends with one of MuLoCo's synchronizations
-        networks={"network.bandwidth": BANDWIDTHS},
         quick={**_QUICK, "tuning.over": {"optimizer.lr": arm.grid["optimizer.lr"][:2]} if arm.grid else {}},
     )
+    return apply_quick_overrides(study) if quick else study

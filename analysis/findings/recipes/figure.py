@@ -66,7 +66,7 @@ def _draw_front(axes: Axes, endings: pd.DataFrame, looks: dict[str, style.LineSt
 def _draw_times(axes: Axes, times: pd.DataFrame, looks: dict[str, style.LineStyle]) -> None:
     for label, look in looks.items():
         if label in times:
-            axes.plot(times.index, times[label], **look.keywords())
+            axes.plot(times.index, times[label], markevery=3, **look.keywords())
     axes.axhline(times[ALONE].min(), label=ALONE, **style.ONE_SITE_LINE)
     axes.set_yscale("log")
     style.set_log_ticks(axes.yaxis, *axes.get_ylim(), style.plain_number)

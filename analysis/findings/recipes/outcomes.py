@@ -1,6 +1,6 @@
 """The registered tables of the compression recipe study.
 
-``runs`` has a row per method, seed, budget and bandwidth (:func:`analysis.findings.token_budgets.arms.tabulate_run`).
+``runs`` has a row per method, seed, budget and bandwidth (:func:`analysis.findings.step_times.add_times`).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import pandas as pd
 
 from analysis.findings.recipes.design import BASELINE, LOCAL, RECIPE
 from analysis.findings.recompute import rate, table
+from analysis.findings.step_times import add_times
 from analysis.findings.token_budgets.tables import format_seconds
 
 ALONE = "one site alone"
@@ -33,9 +34,9 @@ class StudyResults(NamedTuple):
 
     @classmethod
     def read(cls, folder: Path) -> StudyResults:
-        names = ("budgets", "tuning", "one_site", "plans")
-        runs, tuning, alone, plans = (pd.read_csv(folder / f"{name}.csv") for name in names)
-        return cls(runs, tuning, dict(zip(alone.method, alone.step_seconds, strict=True)), plans)
+        names = ("budgets", "step_times", "tuning", "one_site", "plans")
+        losses, times, tuning, alone, plans = (pd.read_csv(folder / f"{name}.csv") for name in names)
+        return cls(add_times(losses, times), tuning, dict(zip(alone.method, alone.step_seconds, strict=True)), plans)
 
 
 def summarize_endings(runs: pd.DataFrame) -> pd.DataFrame:
@@ -124,7 +125,7 @@ def format_tables(results: StudyResults) -> str:
         *_describe_endings(results),
         *_describe_times(results),
         *_describe_plans(results),
-        *_describe_tuning(results.tuning),
+        *describe_tuning(results.tuning),
     ]
     return "\n\n".join(paragraphs) + "\n"
 
@@ -203,7 +204,8 @@ def _describe_plans(results: StudyResults) -> Iterator[str]:
             yield table(["method", "slow link per step", *map(rate, shown.index), *verdicts], rows)
 
 
-def _describe_tuning(tuning: pd.DataFrame) -> Iterator[str]:
+def describe_tuning(tuning: pd.DataFrame) -> Iterator[str]:
+    """Yield the section with each method's chosen settings."""
     trials = tuning.groupby("method").size()
     rows = []
     for x in tuning[tuning.chosen].fillna({"not_bracketed": ""}).itertuples():

@@ -3,14 +3,14 @@
 Usage: ``python -m analysis.findings.token_budgets.arms [ARM ...]``. Repeat the command to resume.
 
 Each arm is a study folder of its own, so separate processes can run different arms; ``simdist report`` on their parent
-compares them. ``ARM/budgets.csv`` has a row per seed, budget and bandwidth (bit/s), with the run's final validation
-loss, simulated seconds and slow-link bytes. :mod:`analysis.findings.collect` describes ``ARM/tuning.csv``.
+compares them. ``ARM/budgets.csv`` has a row per seed and budget, with the run's final validation loss.
+:mod:`analysis.findings.collect` describes ``ARM/tuning.csv``, and :mod:`analysis.findings.retime` writes the times.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,6 @@ import simdist
 from analysis.findings.collect import tuning
 from scenarios import token_budget_study
 from simdist import StudySettings
-from simdist.results.compare.timings import key_without_bandwidth
 from simdist.results.io.run_reader import Run
 from simdist.runs.sweep.naming import LABEL, folder_name
 from simdist.studies.loading import apply_quick_overrides
@@ -34,21 +33,15 @@ def select_arm(study: StudySettings, label: str) -> StudySettings:
     return study.model_copy(update={"methods": {label: study.methods[label]}, "tuning": search})
 
 
-def tabulate_run(run: Run) -> Iterator[dict[str, Any]]:
-    """Yield a run's result at each bandwidth, or one row without results if it diverged."""
-    steps = run.scenario["steps"]
-    row = {"method": run.scenario["label"], "seed": run.seed, "steps": steps, "status": run.summary["status"]}
-    if not run.finished:
-        yield row
-    for one in run.retimed:
-        if key_without_bandwidth(one.conditions) == key_without_bandwidth(run.conditions):
-            assert one.bottleneck_bytes_per_step is not None
-            yield row | {
-                "val_loss": run.summary["final_val_loss"],
-                "bandwidth": f"{one.bandwidth:.0f}",
-                "seconds": one.steps["simulated_seconds"][-1],
-                "slow_link_bytes": f"{one.bottleneck_bytes_per_step * steps:.0f}",
-            }
+def tabulate_run(run: Run) -> dict[str, Any]:
+    """Return a run's row of ``budgets.csv``."""
+    return {
+        "method": run.scenario["label"],
+        "seed": run.seed,
+        "steps": run.scenario["steps"],
+        "status": run.summary["status"],
+        "val_loss": run.summary["final_val_loss"] if run.finished else None,
+    }
 
 
 def run_arm(study: StudySettings, label: str, out: Path, tables: Path, parallel: int | None = None) -> Path:
@@ -58,7 +51,7 @@ def run_arm(study: StudySettings, label: str, out: Path, tables: Path, parallel:
     (tables / name).mkdir(parents=True, exist_ok=True)
     if (out / name / "tuning").exists():
         pd.DataFrame(tuning(out / name)).to_csv(tables / name / "tuning.csv", index=False)
-    rows = [row for run in runs for row in tabulate_run(run.record)]
+    rows = [tabulate_run(run.record) for run in runs]
     pd.DataFrame(rows).to_csv(tables / name / "budgets.csv", index=False, float_format="%.7g")
     return tables / name
 

@@ -30,7 +30,7 @@ def main(folder: Path = IMAGES) -> None:
         times, alone = average_times(targets[steps])
         for method in times:
             seeds = interpolate_times(targets[steps])[method].groupby("bandwidth")
-            axes.plot(times.index, times[method], **looks[method].keywords())
+            axes.plot(times.index, times[method], markevery=3, **looks[method].keywords())
             axes.fill_between(times.index, seeds.min(), seeds.max(), color=looks[method].color, alpha=0.1, linewidth=0)
         axes.axhline(alone.min(), **style.ONE_SITE_LINE)
         axes.text(

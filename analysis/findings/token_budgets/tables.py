@@ -17,6 +17,7 @@ import pandas as pd
 from scipy import stats
 
 from analysis.findings.recompute import LEVEL, holm, mean, rate, table
+from analysis.findings.step_times import add_times
 
 HERE = Path(__file__).parent
 BASELINE, ALONE = "AdamW", ", one site alone"
@@ -33,7 +34,7 @@ def read_arms(name: str) -> pd.DataFrame:
 @cache
 def read_runs() -> pd.DataFrame:
     """Return a row per method, seed, budget and bandwidth, including the synchronous methods on one site alone."""
-    runs = read_arms("budgets")
+    runs = add_times(read_arms("budgets"), pd.read_csv(HERE / "step_times.csv"))
     alone = runs.merge(pd.read_csv(HERE / "one_site.csv"))
     return pd.concat([runs, alone.assign(method=alone.method + ALONE, seconds=alone.steps * alone.step_seconds)])
 
@@ -116,7 +117,8 @@ def tabulate_endings() -> str:
     chances = dict(
         zip(others, holm([stats.ttest_rel(losses[m], losses[BASELINE]).pvalue for m in others]), strict=True)
     )
-    sent, rows = read_arms("budgets").groupby("method").slow_link_bytes.max(), []
+    sent = read_runs().groupby("method").slow_link_bytes.max()
+    rows = []
     for m in losses:
         gap = [mean(losses[m] - losses[BASELINE]), "yes" if chances[m] < LEVEL else "no"] if m in chances else ["", ""]
         rows.append([m, mean(losses[m]), *gap, f"{sent[m] / 1e6:.0f} MB"])

@@ -1,0 +1,117 @@
+"""Write the simulated times of finished studies, which takes minutes because nothing is trained to its end.
+
+Usage: ``python -m analysis.findings.retime [STUDY ...]``
+
+Every method gets ``overlap.policy: dataflow``, and ``mesh.one_hop`` between two sites. Each study's folder receives
+
+- ``step_times.csv`` (see :mod:`analysis.findings.step_times`), or for ``large`` the equivalent ``overlapped.csv``;
+- ``one_site.csv``: the seconds per micro-batch of the methods whose losses are also those of one site alone;
+- for ``recipes`` and ``intervals``, ``plans.csv`` (see :mod:`analysis.findings.real_size`).
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import pandas as pd
+
+from analysis.findings import real_size, studies
+from analysis.findings.intervals import design as intervals
+from analysis.findings.recipes import design as recipes
+from analysis.findings.recipes import outcomes
+from analysis.findings.recompute import HERE
+from analysis.findings.step_times import add_times, list_rates, measure_methods
+from scenarios import bandwidth_vs_convergence, token_budget_study
+from simdist import Scenario, StudySettings, Sweep
+from simdist.runs.estimate.one_site_run import is_exact, plan_one_site
+from simdist.scenario.overrides import override
+
+_RATES = list_rates(1e6, 1e10)
+
+
+def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
+    """Return the scenario of each of a study's methods, with the schedule under which all are timed."""
+    base = override(study.base, {"overlap": "dataflow", "mesh.one_hop": study.base.mesh.replicas == 2})
+    return {label: override(base, changes) for label, changes in study.methods.items()}
+
+
+def time_large(folder: Path) -> None:
+    """Time the main job."""
+    times = measure_methods(apply_schedule(studies.large()), studies.BANDWIDTHS)
+    _write(
+        times.assign(step=1, seconds=times.step_seconds)[["method", "bandwidth", "step", "seconds"]],
+        folder / "overlapped.csv",
+    )
+    _write_one_site(apply_schedule(bandwidth_vs_convergence.sweep()), folder)
+
+
+def time_token_budgets(folder: Path) -> None:
+    """Time the token budget study."""
+    scenarios = apply_schedule(token_budget_study.study())
+    _write(measure_methods(scenarios, list_rates(3e5, 1e10)), folder / "step_times.csv")
+    _write_one_site(scenarios, folder)
+
+
+def time_recipes(folder: Path, quick: bool = False) -> None:
+    """Time the recipe study, and plan its baseline, MuLoCo and its front, which depends on ``budgets.csv``."""
+    scenarios: dict[str, Scenario] = {}
+    for label in recipes.build_arms():
+        scenarios |= apply_schedule(recipes.build_study(label, {}, quick))
+    times = measure_methods(scenarios, _RATES)
+    _write(times, folder / "step_times.csv")
+    _write_one_site({label: scenarios[label] for label in recipes.EXACT}, folder)
+    endings = outcomes.summarize_endings(add_times(pd.read_csv(folder / "budgets.csv"), times))
+    labels = dict.fromkeys([recipes.BASELINE, recipes.LOCAL, *endings.index[endings.front | endings.recipe_front]])
+    plans = real_size.plan_arms(recipes.build_settings, [*labels], recipes.EXACT, quick)
+    _write(pd.DataFrame(plans), folder / "plans.csv")
+
+
+def time_intervals(folder: Path) -> None:
+    """Time and plan all arms of the interval study, finished or not."""
+    arms = intervals.build_arms()
+    scenarios = {label: override(intervals.build_base(arm), arm.settings) for label, arm in arms.items()}
+    times = measure_methods(scenarios, _RATES, [*intervals.LATENCIES])
+    _write(times.replace({"latency": intervals.LATENCIES}), folder / "step_times.csv")
+    exact = [label for label, arm in arms.items() if arm.method in recipes.EXACT]
+    _write_one_site({label: scenarios[label] for label in exact}, folder)
+    _write(pd.DataFrame(real_size.plan_arms(intervals.build_settings, [*arms], exact)), folder / "plans.csv")
+
+
+def _write_one_site(scenarios: Mapping[str, Scenario], folder: Path) -> None:
+    rows = []
+    for label, scenario in scenarios.items():
+        if is_exact(scenario):
+            alone = plan_one_site(scenario)
+            seconds = alone.seconds[-1] / scenario.steps / scenario.accumulate
+            rows.append({"method": label, "workers": alone.workers, "step_seconds": seconds})
+    _write(pd.DataFrame(rows), folder / "one_site.csv")
+
+
+def _write(rows: pd.DataFrame, file: Path) -> None:
+    rows.to_csv(file, index=False, float_format="%.7g")
+
+
+STUDIES: dict[str, Callable[[Path], None]] = {
+    "large": time_large,
+    "token_budgets": time_token_budgets,
+    "recipes": time_recipes,
+    "intervals": time_intervals,
+}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Time the studies that the command line names, or all."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("studies", nargs="*", metavar="STUDY", help=f"by default all of: {', '.join(STUDIES)}")
+    options = parser.parse_args(arguments)
+    if unknown := [name for name in options.studies if name not in STUDIES]:
+        parser.error(f"got the studies {unknown}; expected some of {[*STUDIES]}")
+    for name in options.studies or STUDIES:
+        STUDIES[name](HERE / name)
+        print(f"{name}: wrote the times in {HERE / name}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
