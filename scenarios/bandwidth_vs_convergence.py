@@ -24,6 +24,7 @@ from simdist import (
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 OUT = "runs/bandwidth_vs_convergence"
@@ -53,7 +54,7 @@ def scenario() -> Scenario:
         steps=200,
         # The pinned PyTorch sources are the same text under every Python version.
         workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64, corpus="torch"),
-        mesh=MeshSettings(replicas=2, shards=4),
+        mesh=MeshSettings(replicas=2, shards=4, one_hop=True),
         optimizer=BEST["AdamW"],
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
@@ -62,6 +63,7 @@ def scenario() -> Scenario:
         ),
         # A small model on slow devices has about the compute-to-traffic ratio of a large model on fast ones.
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
+        overlap=Dataflow(),
         engine=EngineSettings(name="ray", block="stacked"),
         evaluation=EvaluationSettings(every=20),
         diagnostics=DiagnosticsSettings(every=10),

@@ -9,6 +9,7 @@ import simdist
 from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.aggregation import FullGradientAggregator, Members, SignFlip, Tensors
 from simdist.optimizers import AdamW
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -30,6 +31,7 @@ def scenario() -> Scenario:
         steps=30,
         workload=ByteGPT(width=32, depth=1, heads=2, context=32, batch=8),
         mesh=MeshSettings(replicas=4),
+        overlap=Dataflow(),
         optimizer=AdamW(lr=0.01),
         attack=SignFlip(workers=1, scale=10),
         compression=CompressionSettings(replicas=MedianClipping()),

@@ -18,6 +18,7 @@ import simdist
 from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW, Muon
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
 
 CLASSES = 3
@@ -76,10 +77,11 @@ def scenario() -> Scenario:
             # Roles decide which parameters Muon treats as matrices; the 48 x 2 inlet is better off with AdamW.
             roles={"inlet.weight": "embedding"},
         ),
-        mesh=MeshSettings(replicas=2, shards=2),
+        mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
         optimizer=Muon(lr=0.01, auxiliary=AdamW(lr=5e-3)),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
         evaluation=EvaluationSettings(every=25),
     )
 

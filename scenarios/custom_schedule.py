@@ -15,6 +15,7 @@ from simdist.network import Star
 from simdist.optimizers import SGD, AdamW
 from simdist.program import MeshShape, Worker
 from simdist.schedules import Job, Outer, OuterLoopState, Program, Replica, Report, Schedule
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -73,6 +74,7 @@ def scenario() -> Scenario:
         schedule=PostLocal(),
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
     )
 
 

@@ -16,6 +16,7 @@ import simdist
 from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario
 from simdist.network import Star
 from simdist.optimizers import AdamW
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import Transformers
 
 
@@ -30,10 +31,11 @@ def scenario() -> Scenario:
             context=64,
             batch=4,
         ),
-        mesh=MeshSettings(replicas=2),
+        mesh=MeshSettings(replicas=2, one_hop=True),
         optimizer=AdamW(lr=3e-3),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
         evaluation=EvaluationSettings(every=20),
     )
 

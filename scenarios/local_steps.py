@@ -10,6 +10,7 @@ from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSet
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import DiLoCo, EveryStep, LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 
@@ -24,6 +25,7 @@ def scenario() -> Scenario:
         schedule=DiLoCo(every=10),
         network=Star(bandwidth="10Mbit/s", latency="20ms"),
         compute=ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
         evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )

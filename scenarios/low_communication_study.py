@@ -14,6 +14,7 @@ from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireS
 from simdist.network import Star
 from simdist.optimizers import AdamW, GroupedAdamW, Muon, OrthDion
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Steps between synchronizations.
@@ -74,6 +75,7 @@ def scenario() -> Scenario:
         wire=WireSettings(grads="bf16", factors="bf16", statistics="fp32"),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
+        overlap=Dataflow(),
         evaluation=simdist.EvaluationSettings(every=EVERY),
         engine=simdist.EngineSettings(name="stacked", threads=1),  # parallel runs share the cores
     )

@@ -14,6 +14,7 @@ from simdist import MeshSettings, Scenario, StudySettings, TuningSettings, WireS
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, GroupedAdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 # Fix the side of the factor U so that it is the same for every method and mesh.
@@ -50,7 +51,7 @@ def scenario() -> Scenario:
         name="optimizers",
         steps=200,
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=2, validation_batches=128),
-        mesh=MeshSettings(replicas=2, shards=4),
+        mesh=MeshSettings(replicas=2, shards=4, one_hop=True),
         optimizer=AdamW(lr=8e-3, weight_decay=0.1),
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
@@ -58,6 +59,7 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
+        overlap=Dataflow(),
         evaluation=simdist.EvaluationSettings(every=10),
         # Keep the final parameters for later analysis.
         checkpoint=simdist.CheckpointSettings(every=200, keep=1),

@@ -11,6 +11,7 @@ from simdist import CompressionSettings, MeshSettings, Scenario, Sweep
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import Decoder
 
 
@@ -22,7 +23,7 @@ def scenario() -> Scenario:
         workload=Decoder(
             width=64, depth=2, heads=4, kv_heads=1, hidden=256, vocabulary=512, tokenizer="bpe", context=64, batch=8
         ),
-        mesh=MeshSettings(replicas=2),
+        mesh=MeshSettings(replicas=2, one_hop=True),
         optimizer=OrthDion(
             lr=0.02, rank_fraction=0.25, form="momentum", factor_codec="int4(bucket=64)", auxiliary=AdamW(lr=0.01)
         ),
@@ -32,6 +33,7 @@ def scenario() -> Scenario:
         lr_schedule=LearningRate(shape="linear", decay_fraction=0.2),
         network=Star(bandwidth="10Mbit/s", latency="200us"),
         compute=simdist.ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
         evaluation=simdist.EvaluationSettings(every=10),
         engine=simdist.EngineSettings(name="stacked", threads=1),
     )

@@ -14,6 +14,7 @@ from simdist import MeshSettings, Scenario, Sweep, WireSettings
 from simdist.network import TwoLevel
 from simdist.optimizers import AdamW, Dion, OrthDion
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 #: Dion's tuned values for this model at rank 16 (analysis/findings/small/tuning.csv)
@@ -29,7 +30,7 @@ def scenario() -> Scenario:
         name="rank-mismatch",
         steps=200,
         workload=ByteGPT(width=64, depth=2, heads=4, context=64, batch=4, validation_batches=32, corpus="torch"),
-        mesh=MeshSettings(replicas=2, shards=2),
+        mesh=MeshSettings(replicas=2, shards=2, one_hop=True),
         optimizer=METHODS["Dion"],
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
@@ -37,6 +38,7 @@ def scenario() -> Scenario:
             bandwidth="100Mbit/s", latency="200us", island_size=2, island_bandwidth="100Gbit/s", island_latency="5us"
         ),
         compute=simdist.ComputeSettings(device="cpu-core", mfu=0.4),
+        overlap=Dataflow(),
         engine=simdist.EngineSettings(name="stacked", threads=1),
         evaluation=simdist.EvaluationSettings(every=25),
         diagnostics=simdist.DiagnosticsSettings(every=10),

@@ -13,6 +13,7 @@ from simdist.aggregation import SignFlip
 from simdist.network import Star
 from simdist.optimizers import AdamW
 from simdist.schedules import LearningRate
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import Digits
 
 
@@ -27,6 +28,7 @@ def scenario() -> Scenario:
         attack=SignFlip(workers=1, scale=10),
         network=Star(bandwidth="100Mbit/s", latency="1ms"),
         compute=ComputeSettings(device="cpu-core"),
+        overlap=Dataflow(),
         evaluation=EvaluationSettings(every=20),
         engine=EngineSettings(name="stacked"),
     )

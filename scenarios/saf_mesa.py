@@ -20,6 +20,7 @@ from torch.utils.data import TensorDataset
 import simdist
 from simdist import EvaluationSettings, MeshSettings, Scenario, Sweep
 from simdist.optimizers import SGD
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ModuleWorkload
 
 EXAMPLES, TEMPERATURE, START, LAG, DECAY = 1797, 5.0, 5, 2, 0.99
@@ -90,7 +91,8 @@ def scenario() -> Scenario:
         name="saf-mesa",
         steps=300,
         workload=ModuleWorkload(model=SAF, loss=None, dataset=make_dataset, batch=64, partition="iid"),
-        mesh=MeshSettings(replicas=2),
+        mesh=MeshSettings(replicas=2, one_hop=True),
+        overlap=Dataflow(),
         optimizer=SGD(lr=0.1, momentum=0.9),
         evaluation=EvaluationSettings(every=30),
     )

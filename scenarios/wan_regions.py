@@ -14,7 +14,7 @@ from simdist import ComputeSettings, EngineSettings, EvaluationSettings, MeshSet
 from simdist.network import Wan
 from simdist.optimizers import AdamW, Muon, OrthDion, Rule
 from simdist.schedules import LearningRate
-from simdist.timing.overlap import FSDP
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 
 WIDTH = 64
@@ -53,7 +53,7 @@ def scenario() -> Scenario:
             # a ring would cross an ocean four times per all-reduce
             collectives="auto",
         ),
-        overlap=FSDP(prefetch=1),
+        overlap=Dataflow(),
         # Two seconds of compute per step. A 100x larger model on 100x faster devices and links has the same
         # balance. Latencies do not scale, so they keep realistic values.
         compute=ComputeSettings(device="custom", peak_flops=150e6, mfu=1.0),

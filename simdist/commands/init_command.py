@@ -92,6 +92,7 @@ from simdist import (
 )
 from simdist.network import $topology
 from simdist.optimizers import AdamW
+from simdist.timing.overlap import Dataflow
 $workload_import
 
 $above
@@ -102,7 +103,7 @@ def scenario() -> Scenario:
         seed=0,
         $workload
         # $meaning
-        mesh=MeshSettings(replicas=$replicas, shards=$shards),
+        mesh=MeshSettings(replicas=$replicas, shards=$shards$one_hop),
         # `simdist list optimizers` lists alternatives, such as Muon(lr=0.02) and Dion(lr=0.02, rank=16)
         optimizer=AdamW(lr=0.003),
         # encoding of communicated tensors: `simdist list codecs`
@@ -111,6 +112,8 @@ def scenario() -> Scenario:
         network=$network,
         # each worker's simulated device: `simdist list devices`
         compute=ComputeSettings(device="cpu-core"),
+        # communication overlaps the passes, and no message between replicas waits unless it must
+        overlap=Dataflow(),
         evaluation=EvaluationSettings(every=10),
     )
 
@@ -165,6 +168,7 @@ def init_command(kind: str) -> None:
         meaning=mesh_comment,
         replicas=replicas,
         shards=shards,
+        one_hop=", one_hop=True" if replicas == 2 else "",
         network=network,
     )
     _write_new_file(FILE, text)

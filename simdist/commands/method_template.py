@@ -22,6 +22,7 @@ from simdist import ComputeSettings, EvaluationSettings, MeshSettings, Scenario,
 from simdist.network import Star
 from simdist.optimizers import AdamW, OrthDion
 from simdist.testing import check_method
+from simdist.timing.overlap import Dataflow
 from simdist.workloads import ByteGPT
 """
 

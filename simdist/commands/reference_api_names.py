@@ -110,7 +110,7 @@ _NAMES = {
         "PositiveInt",
     ],
     "simdist.testing": ["check_method", "CheckFailed", "CheckReport"],
-    "simdist.timing.overlap": ["FSDP", "Overlap"],
+    "simdist.timing.overlap": ["FSDP", "Dataflow", "Overlap"],
     "simdist.tracking": ["Tracker"],
     "simdist.workloads": [
         "ByteGPT",

@@ -178,7 +178,7 @@ def _run_beside(work: Callable[[], None], device: torch.device) -> Future[None]:
     done: Future[None] = Future()
     stream = None
     if device.type == "cuda":
-        stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        stream = torch.cuda.Stream(device)
         stream.wait_stream(torch.cuda.current_stream(device))
 
     def run() -> None:
@@ -202,12 +202,11 @@ def _make_hook(method: Callable[[Tensor], None]) -> Callable[[Tensor], None]:
     """Return a gradient hook that calls a bound method without keeping its object alive."""
     reference = weakref.WeakMethod(method)
 
-    @torch.utils.hooks.unserializable_hook
     def hook(param: Tensor) -> None:
         if (bound := reference()) is not None:
             bound(param)
 
-    return cast("Callable[[Tensor], None]", hook)
+    return cast("Callable[[Tensor], None]", torch.utils.hooks.unserializable_hook(hook))
 
 
 def _remove_hooks(hooks: dict[Tensor, torch.utils.hooks.RemovableHandle]) -> None:

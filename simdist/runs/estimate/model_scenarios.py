@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from simdist.errors import InputError
@@ -18,6 +18,7 @@ from simdist.scenario import OPTIMIZER, Scenario, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
 from simdist.timing.compute.device_specs import devices
+from simdist.timing.overlap import Dataflow
 
 #: Keys whose values are shown without a ``key=`` prefix.
 _UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
@@ -76,6 +77,8 @@ def build_plan_scenarios(
             scenarios[name] = override(scenario, {"losses.steps": scenario.steps} if scenario.losses else {})
         else:
             scenarios[name] = vary_scenario(sweep.base, overrides)
+        if uses_defaults:
+            scenarios[name] = override(scenarios[name], _select_schedule(scenarios[name], overrides))
         if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
             scenario = scenarios[name]
             # The defaults stand for mixed precision, also where wire.params only encodes messages.
@@ -94,6 +97,18 @@ def count_plan_steps(scenario: Scenario) -> int:
     """Return the number of steps after which the schedule and the optimizer repeat their operations."""
     steps = scenario.schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
     return math.lcm(steps, scenario.optimizer.cycle)
+
+
+def _select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any]:
+    """Return the defaults that suit slow links between replicas. One fast cluster keeps the schedule of FSDP2."""
+    if scenario.mesh.replicas == 1 or scenario.network.topology == DEFAULT_SCENARIO["network"]["topology"]:
+        return {}
+    changes: dict[str, Any] = {}
+    if not {"overlap", "overlap.policy"} & set(given):
+        changes["overlap"] = Dataflow(**scenario.overlap.model_dump(exclude={"policy"}))
+    if scenario.mesh.replicas == 2 and not {"mesh", "mesh.one_hop"} & set(given):
+        changes["mesh.one_hop"] = True
+    return changes
 
 
 def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
