@@ -5,6 +5,7 @@ simdist launch --workers 4 scenarios/scripts/orth_dion.py --shards 2
 simdist run scenarios/scripts/orth_dion.py
 
 --compress sends 4-bit factors, the embedding's touched rows and an 8-bit head, as scenarios/orth_dion_ranks.py does.
+--buckets N sends them during the backward pass, as a scenario with overlap=Dataflow(buckets=N) does.
 """
 
 import argparse
@@ -112,6 +113,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--dtype", choices=["float32", "float64"], default="float32")
     parser.add_argument("--compress", action="store_true", help="compress what the replicas exchange")
+    parser.add_argument("--buckets", type=int, help="overlap with the backward pass; two replicas also use one hop")
     parser.add_argument("--cuda", action="store_true", help="train on GPUs, with NCCL")
     args = parser.parse_args()
 
@@ -121,7 +123,10 @@ def main() -> None:
     dist.init_process_group("nccl" if args.cuda else "gloo")
     if args.shards < 1 or dist.get_world_size() % args.shards:
         parser.error(f"got --shards {args.shards}; expected a divisor of the {dist.get_world_size()} ranks")
-    train(args.shards, args.steps, getattr(torch, args.dtype), device, **(COMPRESSED if args.compress else {}))
+    options = dict(COMPRESSED) if args.compress else {}
+    if args.buckets is not None:
+        options.update(buckets=args.buckets, one_hop=True)
+    train(args.shards, args.steps, getattr(torch, args.dtype), device, **options)
     dist.destroy_process_group()
 
 

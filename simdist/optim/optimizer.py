@@ -101,6 +101,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             return
         if self._encoding is not None and self._encoding.needs_all_gradients:
             warnings.warn("buckets: compression compares whole gradients, so it waits for step()", stacklevel=1)
+        elif getattr(self._process_groups.by_axis["replicas"], "needs_main_thread", False):
+            warnings.warn(
+                "buckets: `simdist launch` runs no threads, so it sends and times the buckets in step(). To time their "
+                "overlap, run or plan a scenario with overlap.policy=dataflow",
+                stacklevel=1,
+            )
         else:
             self._overlap = BackwardOverlap(self, self._process_groups)
 

@@ -130,3 +130,12 @@ def test_state_of_another_replica_is_rejected(ranks):
 )
 def test_invalid_setup_error_names_the_cause(ranks, mistake, named):
     assert named in ranks[0][mistake]
+
+
+def test_a_launch_runs_buckets_without_threads_and_with_the_same_losses(tmp_path):
+    settings = {"launch.compute": "measured"}
+    runs = [
+        simdist.launch(example.__file__, ["--steps", "3", *more], workers=2, out=tmp_path / name, settings=settings)
+        for name, more in {"plain": [], "buckets": ["--buckets", "4"]}.items()
+    ]
+    assert runs[1].steps.train_loss.tolist() == pytest.approx(runs[0].steps.train_loss.tolist(), rel=1e-6)

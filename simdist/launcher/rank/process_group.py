@@ -26,6 +26,9 @@ from simdist.launcher.rank.work import Transfer, Work
 class RecordingGroup(dist.ProcessGroup):
     """A process group whose results come from the hub, and whose calls are recorded."""
 
+    #: Tells :mod:`simdist.optim` that calls from other threads would have no reproducible order.
+    needs_main_thread = True
+
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
         # The stubs lack this two-argument constructor, which is the one for Python subclasses.
         super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
