@@ -4,8 +4,8 @@
     simdist retime runs/wan-regions network.collectives=ring,direct,auto
 
 Each site shards the model over four workers on fast links. The replicas synchronize every step, with one-way
-latencies of about half the round-trip times between US East, Western Europe and Tokyo. Communication overlaps the
-backward pass as in FSDP2. The exposed time depends on bytes when links are slow, and always on the number of
+latencies of about half the round-trip times between US East, Western Europe and Tokyo. Gradients and factors overlap
+the backward pass. The exposed time depends on bytes when links are slow, and always on the number of
 cross-site rounds, of which low-rank methods need more.
 """
 
