@@ -25,7 +25,7 @@ from simdist.optim.encoding import Encoding
 from simdist.optim.param_stack import ParamStack, UpdateSettings
 from simdist.optim.process_groups import ProcessGroups
 from simdist.optim.step_program import StepProgram
-from simdist.program.purity_checks import share_global_generator
+from simdist.program.purity_checks import skip_purity_checks
 
 #: The overlap is given up once this many steps, and this share of all, had to be repeated.
 _MAX_REPEATS = 2
@@ -182,7 +182,7 @@ def _run_beside(work: Callable[[], None], device: torch.device) -> Future[None]:
         stream.wait_stream(torch.cuda.current_stream(device))
 
     def run() -> None:
-        share_global_generator()  # activation checkpointing resets it during the backward pass
+        skip_purity_checks()  # the first step, which never starts early, has passed them
         try:
             with torch.no_grad(), nullcontext() if stream is None else torch.cuda.stream(stream):
                 work()

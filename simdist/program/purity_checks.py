@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 #: :func:`check_purity` recognizes a dry run by a meta tensor.
 _PLAN_MARKER = torch.empty(0, device="meta")
-_shares_generator = ContextVar("shares_generator", default=False)
+_is_concurrent = ContextVar("is_concurrent", default=False)
 
 
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
@@ -49,9 +49,9 @@ def _clone(value: Any) -> Any:
     return type(value)(map(_clone, value)) if type(value) in (list, tuple) else value
 
 
-def share_global_generator() -> None:
-    """Declare that other threads may use torch's global RNG, so that this one's use of it cannot be detected."""
-    _shares_generator.set(True)
+def skip_purity_checks() -> None:
+    """Skip the checks in this thread, because others may change its inputs or use torch's global RNG meanwhile."""
+    _is_concurrent.set(True)
 
 
 @contextmanager
@@ -67,9 +67,9 @@ def check_purity(who: str, given: Any, what: str) -> Iterator[None]:
         ProgramError: If a tensor, which other code may still read, was modified, or if the global RNG was used, which
             makes runs nondeterministic.
     """
-    versions = [(x, x._version) for x in iter_tensors(given)]
+    versions = [] if _is_concurrent.get() else [(x, x._version) for x in iter_tensors(given)]
     # Skipped in a dry run, which draws no random numbers and tracks every read of a tensor's values.
-    is_skipped = _shares_generator.get() or any(x.is_meta for x, _ in versions)
+    is_skipped = _is_concurrent.get() or any(x.is_meta for x, _ in versions)
     generator = None if is_skipped else torch.default_generator.get_state()
     yield
     if any(x._version != version for x, version in versions):
