@@ -7,8 +7,7 @@ matrices several times over, which is cheap within a replica but not on the link
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
@@ -16,27 +15,12 @@ from torch import Tensor
 from simdist.linalg.zero_padding import pad_batch
 from simdist.optimizers.stack import Stack
 from simdist.program import Worker, together
-from simdist.program.concurrency import together_in_exchanges
 from simdist.program.transfer_labels import Wire
 
 
 def count_sent_matrices(stack: Stack, worker: Worker) -> int:
     """Return how many leading entries of the stack the replicas exchange."""
     return stack.count if worker.mesh.replicas.label.options.sends_padding else len(stack.names)
-
-
-async def update_together(
-    stacks: Iterable[Stack], updates: Sequence[Coroutine[Any, Any, Any]], worker: Worker, at_once: int | None = None
-) -> list[Any]:
-    """Run the ``updates`` of ``stacks`` concurrently (see :func:`simdist.program.together`).
-
-    A stack that leaves out its padding takes other steps than a full one. Their messages between replicas then wait
-    for each other, so that they still share each latency.
-    """
-    is_uneven = any(stack.mesh.replicas > 1 and count_sent_matrices(stack, worker) < stack.count for stack in stacks)
-    if is_uneven and at_once is None:
-        return await together_in_exchanges(*updates)
-    return await together(*updates, at_once=at_once)
 
 
 async def average_matrices(

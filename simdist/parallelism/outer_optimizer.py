@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
+from simdist.optimizers.concurrent_updates import update_together
 from simdist.optimizers.cost_accounting import apply_update, prepare_updates
 from simdist.optimizers.param_groups import Assignment
-from simdist.optimizers.real_matrices import update_together
 from simdist.parallelism import Compressions, Layout, Reduction, Values
 from simdist.parallelism.grad_reduction import CompressionStates
 from simdist.parallelism.job import Job
@@ -104,7 +104,7 @@ class Outer:
             apply_update(a, x, grad, rule, lr, label(a))
             for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
-        results = await update_together((a.stack for a in assignments), updates, worker)
+        results = await update_together(assignments, updates, worker)
         return state._replace(anchor=[x for x, _ in results], outer=[rule for _, rule in results])
 
     @uniform

@@ -19,9 +19,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from simdist.errors import InputError
 from simdist.optimizers.base import Closure
+from simdist.optimizers.concurrent_updates import update_together
 from simdist.optimizers.cost_accounting import apply_update, prepare_updates, select_donation
 from simdist.optimizers.param_groups import Assignment, restore_unused_params
-from simdist.optimizers.real_matrices import update_together
 from simdist.optimizers.stack import Stack
 from simdist.parallelism import tensor_parallel
 from simdist.parallelism.buffer_sync import broadcast_modified_params, synchronised
@@ -442,8 +442,8 @@ async def update_stacks(
         for a, x, grad, rule in zip(layout.assignments, state.params, stacked, states, strict=True)
     ]
     del stacked
-    stacks = (a.stack for a in layout.assignments)
-    results = await update_together(stacks, updates, worker, MAX_CONCURRENT_BATCHES if layout.batched else None)
+    at_once = MAX_CONCURRENT_BATCHES if layout.batched else None
+    results = await update_together(layout.assignments, updates, worker, at_once)
     if reached:
         before = zip(state.params, state.rules, strict=True)
         every = zip(layout.assignments, before, results, strict=True)

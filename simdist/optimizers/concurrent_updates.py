@@ -1,0 +1,34 @@
+"""The order in which the updates of several stacks issue their requests."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterable, Sequence
+from typing import Any
+
+from simdist.optimizers.param_groups import Assignment
+from simdist.optimizers.real_matrices import count_sent_matrices
+from simdist.program import Worker, together
+from simdist.program.concurrency import together_in_exchanges
+
+
+async def update_together(
+    assignments: Iterable[Assignment],
+    updates: Sequence[Coroutine[Any, Any, Any]],
+    worker: Worker,
+    at_once: int | None = None,
+) -> list[Any]:
+    """Run the ``updates`` of ``assignments`` concurrently (see :func:`simdist.program.together`).
+
+    A stack that leaves out its padding takes other steps than a full one. Their messages between replicas then wait
+    for each other, so that they still share each latency.
+    """
+    if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
+        return await together_in_exchanges(*updates)
+    return await together(*updates, at_once=at_once)
+
+
+def _leaves_out_padding(assignment: Assignment, worker: Worker) -> bool:
+    stack = assignment.stack
+    if stack.mesh.replicas == 1 or count_sent_matrices(stack, worker) == stack.count:
+        return False
+    return stack.mesh.shards == 1 or assignment.rule.syncs_replicas(stack.shape, stack.mesh)
