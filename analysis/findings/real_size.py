@@ -65,7 +65,7 @@ def _describe_plan(model: str, label: str, plan: RunEstimate, accumulate: int) -
     return {
         "model": model,
         "method": label,
-        "slow_link_bytes": plan.bottleneck_bytes_per_step / accumulate,
+        "slow_link_bytes": (plan.bottleneck_bytes_per_step or 0) / accumulate,
         "fits": plan.memory.fits(),
     }
 

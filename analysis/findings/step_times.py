@@ -46,12 +46,12 @@ def measure_steps(scenario: Scenario, bandwidths: Sequence[str | float], latenci
         "engine": {"name": "stacked", "threads": 1},
     }
 
-    def list_rows(run: simdist.Run, latency: str | None) -> Iterator[dict[str, Any]]:
+    def list_rows(run: simdist.Run, latency: str) -> Iterator[dict[str, Any]]:
         for one in run.retime({"network.latency": latency} if latency else {}, bandwidth=bandwidths):
             ends = one.steps["simulated_seconds"]
             yield {
                 **({"latency": latency} if latency else {}),
-                "bandwidth": round(get_bandwidth(one.record.conditions)),
+                "bandwidth": round(get_bandwidth(one.record.conditions) or 0),
                 # The first cycle has no transfer in flight from the one before.
                 "step_seconds": (ends.iloc[-1] - ends.iloc[cycle - 1]) / timed / scenario.accumulate,
                 "step_bytes": one.summary["bottleneck_bytes_per_step"] / scenario.accumulate,
@@ -59,7 +59,7 @@ def measure_steps(scenario: Scenario, bandwidths: Sequence[str | float], latenci
 
     with TemporaryDirectory() as folder:
         run = simdist.run(override(scenario, short), Path(folder) / "run", progress=False)
-        return pd.DataFrame([row for latency in latencies or [None] for row in list_rows(run, latency)])
+        return pd.DataFrame([row for latency in latencies or [""] for row in list_rows(run, latency)])
 
 
 def measure_methods(

@@ -84,6 +84,8 @@ def describe_unfused_loss(plan: RunEstimate) -> list[str]:
 
 def describe_factor_padding(plan: RunEstimate) -> list[str]:
     """Return a warning if the factors of many dummy matrices cross the slow links."""
+    if not plan.scenario.mesh.exchange_options.sends_padding:
+        return []
     held = plan.memory.held
     if held.get("stack_padding", 0.0) <= _MIN_PADDING * held.get("parameters", 0.0):
         return []

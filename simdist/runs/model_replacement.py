@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.runs.estimate.model_argument import DEFAULT_SCENARIO, is_bare_model, resolve_sweep
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.runs.estimate.model_scenarios import build_plan_scenarios, select_schedule
 from simdist.runs.estimate.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
@@ -79,12 +79,13 @@ def _drop_model_keys(settings: Mapping[str, T]) -> dict[str, T]:
 
 
 def _add_gpu_defaults(scenario: Scenario, given: set[str]) -> Scenario:
-    """Add mixed precision and overlap where the user has chosen neither. Messages between replicas are unchanged."""
+    """Add mixed precision and overlap where the user has chosen neither. Replicas send the same bytes."""
     sections = {key.partition(".")[0] for key in given}
     schedule = scenario.schedule
     changes: dict[str, Any] = {}
     if "overlap" not in sections and scenario.overlap.policy == "none" and schedule.timeless:
         changes["overlap"] = DEFAULT_SCENARIO["overlap"]
+        changes |= select_schedule(scenario, given)
     if scenario.computes_in == "float32" and scenario.precision.param_dtype is None and "wire.params" not in given:
         changes["precision.output_dtype"] = scenario.precision.output_dtype or "float32"
         if scenario.wire.params is None and not schedule.sends_models:

@@ -124,7 +124,8 @@ def test_retiming_repeats_the_stored_times_of_gpus(cli, kind):
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
     stored = FIXTURES / release / "folders"
     before = snapshot("ranks", "rank=*/**/*")
-    cli(COMMANDS["ranks"])
+    with pytest.warns(NumericsWarning, match="pad a stack"):
+        cli(COMMANDS["ranks"])
     assert Path(cli("report ranks")["report"]).is_file()
     assert before.items() <= snapshot("ranks").items()
     assert {1e6, 1e8} <= set(compare([Path("ranks")]).timings.panel_bandwidths())
@@ -229,7 +230,7 @@ def test_rerun_repeats_the_stored_results(cli, kind):
 )
 def test_ranked_plan_is_planned_again_with_the_stored_results(cli, release, kind):
     stored = json.loads(Path(kind, "plan.json").read_text())["methods"]
-    plans = cli(f"plan {kind}")["plans"]
+    plans = cli(f"plan {kind} --set=mesh.send_padding=true")["plans"]
     for (name, plan), method in zip(plans.items(), stored, strict=True):
         if release == "57853e25" and name in ("SparseLoCo", "DeMo"):  # numerics revision 4 lowers their density
             assert 0.99 * method["step_seconds"] < plan["step_seconds"] < method["step_seconds"]

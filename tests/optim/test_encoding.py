@@ -44,8 +44,9 @@ def test_losses_and_bytes_match_the_scenario_across_a_checkpoint(ranks, name, sh
     assert (losses / 4).tolist() == pytest.approx(run.steps.train_loss.tolist(), rel=1e-10)
     ledger = run.ledger[run.ledger.purpose.isin(["grad_reduce", "optimizer"])]
     is_fsdp = (ledger.purpose == "grad_reduce") & (ledger.op == "reduce_scatter") & ~ledger.tensor.str.contains(":")
-    # A cast's all-reduce pads the 395 gradient elements to a multiple of the ranks.
-    padding = 2 * 3 * 2 if name == "casts" else 0
+    # A cast's all-reduce pads the 395 gradient elements, and each stack's factor, to a multiple of the ranks.
+    factors = ledger.query("step == 1 and purpose == 'optimizer' and op == 'all_reduce' and axis == 'replicas'")
+    padding = 2 * 3 * 2 * (1 + (-(factors.payload_bytes // 2) % 4).sum()) if name == "casts" else 0
     assert (sent - padding).tolist() == ledger[~is_fsdp].groupby("step").sent_bytes_total.sum().tolist()
 
 

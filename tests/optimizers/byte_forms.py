@@ -54,7 +54,10 @@ def low_rank(r: int, statistics: Callable[[int], float], side: Callable[[int, in
         c, f, w = dealt(matrices, mesh), mesh.shards, mesh.replicas
         compressed = w > 1 and (m + n) * r < m * n
         if f == 1:
-            return WIDTH * matrices * (2 * ring(w) * (m + n) * r if compressed else ring(w) * side(m, n) * r)
+            if not compressed:
+                return WIDTH * matrices * ring(w) * side(m, n) * r
+            # The replicas divide the elements of P evenly.
+            return WIDTH * 2 * ring(w) * (matrices * (m + n) * r + -matrices * side(m, n) * r % w)
         among_shards = c * 2 * ring(f) * (n * r + statistics(r))
         if not compressed:
             return WIDTH * among_shards

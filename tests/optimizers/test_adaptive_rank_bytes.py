@@ -57,6 +57,8 @@ def formula(rule: AdaptiveRankOptimizer, mesh: MeshShape, shape: tuple[int, int]
     crossing = 0.0
     if f == 1:
         crossing = (2 * ring(r) * (m + n) if factors else ring(r) * n) * k * FACTORS
+        if factors:  # the replicas divide the elements of P evenly
+            crossing += 2 * ring(r) * (-count * n * k % r) / count * FACTORS
     elif factors:
         piece = n * k / f if c == count else ceil(n * k / f)
         crossing = 2 * ring(r) * (piece + rows * k) * FACTORS

@@ -21,6 +21,7 @@ from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
 from simdist.runs.estimate.core import plan
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
 from tests.engines.needs import NEEDS
 from tests.schedules.test_training_pass import GPT, Trained, close
 
@@ -95,7 +96,8 @@ BATCHED = ["muon", "normuon", "dion", "orth_dion", "dion2", "ef21_muon"]
 @pytest.mark.parametrize("optimizer", BATCHED)
 def test_batches_of_matrices_learn_the_same_and_send_the_same(optimizer: str, mesh: tuple[int, int]) -> None:
     rule = {"name": optimizer, **NEEDS.get(optimizer, {})}
-    merged, owners = (Trained(scenario(mesh, rule, matrix_batches=batches)) for batches in (None, "owners"))
+    merged = Trained(override(scenario(mesh, rule), {"mesh.send_padding": True}))
+    owners = Trained(scenario(mesh, rule, matrix_batches="owners"))
     close(merged.params, owners.params, 1e-9)
 
     def totals(trained: Trained) -> Counter[tuple[object, ...]]:
@@ -137,7 +139,7 @@ def crossings(mesh: tuple[int, int], optimizer: str, depth: int, **changes: Any)
 def test_a_step_crosses_as_often_as_the_catalogue_says(optimizer: str) -> None:
     """U is the number of units, blocks and root; where it does not stand, more blocks cross no more often."""
     hsdp, ddp = stated()[optimizer]
-    for mesh, cell, depth in (((2, 2), hsdp, 1), ((2, 2), hsdp, 2), ((3, 1), ddp, 2)):
+    for mesh, cell, depth in (((2, 2), hsdp, 1), ((2, 2), hsdp, 2), ((3, 1), ddp, 3)):
         expected = sum(depth + 1 if term == "U" else int(term) for term in cell.split(" + "))
         assert crossings(mesh, optimizer, depth) == expected, (mesh, depth)
 

@@ -236,10 +236,7 @@ def list_target_caveats(shown: Sequence[Method], target: Target) -> list[str]:
     decaying = _reached_during_decay([one for one in shown if not one.runs[0].budgets], target).values()
     if len(shown) > 1 and decaying:
         when = " to ".join(dict.fromkeys(f"{share:.0%}" for share in (min(decaying), max(decaying))))
-        caveats.append(
-            f"The target is reached during learning-rate decay (after {when} of training); schedules that end "
-            "there could rank the methods differently."
-        )
+        caveats.append(f"The target is reached in learning-rate decay (at {when}); shorter runs may rank otherwise.")
     return caveats
 
 

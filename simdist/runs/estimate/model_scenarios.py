@@ -78,7 +78,7 @@ def build_plan_scenarios(
         else:
             scenarios[name] = vary_scenario(sweep.base, overrides)
         if uses_defaults:
-            scenarios[name] = override(scenarios[name], _select_schedule(scenarios[name], overrides))
+            scenarios[name] = override(scenarios[name], select_schedule(scenarios[name], overrides))
         if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
             scenario = scenarios[name]
             # The defaults stand for mixed precision, also where wire.params only encodes messages.
@@ -99,7 +99,7 @@ def count_plan_steps(scenario: Scenario) -> int:
     return math.lcm(steps, scenario.optimizer.cycle)
 
 
-def _select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any]:
+def select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any]:
     """Return the defaults that suit slow links between replicas. One fast cluster keeps the schedule of FSDP2."""
     if scenario.mesh.replicas == 1 or scenario.network.topology == DEFAULT_SCENARIO["network"]["topology"]:
         return {}

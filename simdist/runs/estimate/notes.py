@@ -9,6 +9,8 @@ from simdist.runs.estimate.core import RunEstimate, SimulatorCache, build_planne
 from simdist.runs.estimate.model_argument import DEFAULT_SCENARIO
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
 
+_SLOW_LINK_DEFAULTS = {**DEFAULT_SCENARIO, "overlap": {"policy": "dataflow"}}
+
 
 def list_plan_notes(
     estimates: Sequence[RunEstimate], given: Collection[str] = (), only: Collection[str] | None = None
@@ -24,10 +26,11 @@ def list_plan_notes(
     notes = []
     for estimate in estimates:
         scenario = estimate.scenario
+        defaults = (DEFAULT_SCENARIO, _SLOW_LINK_DEFAULTS)
         keys = [
             key
             for key in list_transfer_settings(scenario)
-            if get_setting(scenario, key) != get_setting(DEFAULT_SCENARIO, key)
+            if all(get_setting(scenario, key) != get_setting(one, key) for one in defaults)
             or key in given
             or key.partition(".")[0] in given
         ]

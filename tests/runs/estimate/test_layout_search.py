@@ -123,7 +123,11 @@ def test_slow_link_bytes_grow_neither_with_the_site_nor_with_accumulation(candid
     least = estimate(2, {}).bottleneck_bytes_per_step
     assert estimate(2, {"accumulate": 3, "accumulate_sync": "shards"}).bottleneck_bytes_per_step == least
     large = estimate(64, {})
-    assert (large.bottleneck_bytes_per_step > 1.05 * least) == bool(describe_factor_padding(large))
+    assert large.bottleneck_bytes_per_step <= 1.05 * least
+    assert not describe_factor_padding(large)
+    if ("optimizer", "replicas") in large.sent:
+        padded = estimate(64, {"mesh.send_padding": True})
+        assert (padded.bottleneck_bytes_per_step > 1.05 * least) == bool(describe_factor_padding(padded))
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,8 @@ def test_the_layout_fits_at_the_same_global_batch(gpus, settings, layout):
     fit = fit_memory(given, CACHE)
     assert fit.settings == layout
     assert fit.plan.global_batch == given.global_batch
-    assert fit.plan.step_seconds == estimate(settings | layout, gpus).step_seconds
+    kept = {"mesh.one_hop": given.scenario.mesh.one_hop}  # its default follows the given layout
+    assert fit.plan.step_seconds == estimate(settings | layout | kept, gpus).step_seconds
     first, second, *_ = summarize_plan(given, None, None, fit)
     assert "does not fit" in first
     assert format_options(layout) in second

@@ -70,9 +70,9 @@ def test_the_splits_of_a_scenario_count_toward_the_gpus(axis):
 @pytest.mark.slow
 def test_adamw_across_two_sites_takes_the_closed_form():
     plan = simdist.plan("llama3.2-1b", sites=2, gpus_per_site=8, link="1Gbit/s,30ms")
-    # Each site sends every fp32 gradient once, in one two-hop all-reduce for each of the 17 FSDP units.
+    # Each site sends every fp32 gradient once, starting within the backward pass, and waits for one latency.
     assert plan.bottleneck_bytes_per_step == 2 * 4 * plan.parameters
-    assert plan.step_seconds == pytest.approx(32 * plan.parameters / 1e9 + 17 * 2 * 0.03, rel=0.005)
+    assert plan.step_seconds == pytest.approx(32 * plan.parameters / 1e9 + plan.busy["forward"] + 0.03, rel=0.005)
     assert plan.count_days(20e9) == pytest.approx(20e9 / (16 * 8192) * plan.step_seconds / 86400)
 
 

@@ -107,11 +107,11 @@ def test_a_setting_that_is_being_compared_is_not_varied(tmp_path):
 @pytest.mark.slow
 def test_other_points_of_a_requested_grid_are_alternatives(tmp_path):
     plan_pair(tmp_path)
-    grid = {"overlap.policy": ["fsdp", "none"]}
+    grid = {"overlap.policy": ["dataflow", "none"]}
     simdist.retime(tmp_path, grid)
     comparison = build_comparison([tmp_path], retime=grid, explained=True)
     assert not any(run.changes for run in comparison.runs)
-    assert comparison.alternatives[0].name.startswith("with overlap.policy=fsdp")
+    assert comparison.alternatives[0].name.startswith("with overlap.policy=dataflow")
     assert sum("overlap" in one.name for one in comparison.alternatives) == 1
     grid = {"compute.mfu": [(count + 1) / 10 for count in range(MAX_REQUESTED_ALTERNATIVES + 3)]}
     simdist.retime(tmp_path, grid)

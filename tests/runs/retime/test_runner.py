@@ -161,7 +161,7 @@ def test_another_topology(folders: Folders, optimizer: str, network: dict[str, A
 @pytest.mark.slow
 def test_every_value_gets_a_folder_and_more_bandwidth_is_never_slower(folders: Folders) -> None:
     chosen, out = scenario("dion", ISLANDS, compute={"device": "a40", "speeds": UNEQUAL}), folders.fresh()
-    bandwidths = ["100kbit/s", "1Mbit/s", "7Mbit/s", "100Mbit/s", "1Gbit/s", "100Gbit/s"]
+    bandwidths = ["50kbit/s", "1Mbit/s", "7Mbit/s", "100Mbit/s", "1Gbit/s", "100Gbit/s"]
     over = f"network.bandwidth={','.join(bandwidths)}"
     assert (
         simdist("retime", folders.run(chosen), "--over", over, "--over", "network.latency=1ms,5us", "--out", out) == 0
