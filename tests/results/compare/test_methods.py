@@ -154,7 +154,7 @@ def test_a_target_inside_decay_is_told(write_run, tmp_path: Path) -> None:
         write_run(name, optimizer=name, rate=rate, settings={"lr_schedule.shape": "cosine"})
     decay = [one for one in compare([tmp_path]).cautions if "learning-rate decay" in one]
     assert len(decay) == 1
-    assert "after 50% of" in decay[0]  # AdamW gets there at its end
+    assert "(at 50%)" in decay[0]  # AdamW gets there at its end
     for run in tmp_path.glob("*/scenario.yaml"):
         run.write_text(run.read_text().replace("cosine", "constant"))
     assert not any("decay" in one for one in compare([tmp_path]).cautions)
