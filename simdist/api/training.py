@@ -21,7 +21,7 @@ from simdist.results.progress import Progress
 from simdist.runs.callbacks import OnStep, RunCallbacks
 from simdist.runs.estimate.site_specs import Cluster
 from simdist.runs.observers import SweepObserver
-from simdist.runs.reruns import warn_of_rerun
+from simdist.runs.reruns import keep_stored_padding, warn_of_rerun
 from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.site_options import SiteOptions
@@ -97,7 +97,9 @@ def run(
                     )
             launch = placement.place(launch, changes)
             return _repeat_launch(scenario, launch, to_output_folder(out), ray_address, track, networks)
-        base = scenario if isinstance(scenario, Scenario) else load_scenario(str(scenario))
+        base = (
+            scenario if isinstance(scenario, Scenario) else keep_stored_padding(load_scenario(str(scenario)), scenario)
+        )
         resolved = placement.place(base, changes)
         check_retiming(resolved, networks)
         from simdist.runs import runner

@@ -1,6 +1,6 @@
 """Runs of earlier releases whose replicas exchanged the all-zero matrices that pad a stack.
 
-Such a run is resumed with ``mesh.send_padding``, so that its bytes and losses are those of an uninterrupted run.
+Such a run is resumed and repeated with ``mesh.send_padding``, so that its bytes and losses are those of the stored run.
 """
 
 from __future__ import annotations
@@ -28,6 +28,14 @@ def needs_padding(run: Path, scenario: Scenario, job: Job) -> bool:
     jobs = [scenario.schedule.averages(axis, part) for axis in ("shards", "replicas") for part in parts]
     stacks = [assignment.stack for one in jobs for assignment in one.layout().assignments]
     return any(stack.mesh.replicas > 1 and stack.count > len(stack.names) for stack in stacks)
+
+
+def may_have_padded(run: Path, scenario: Scenario) -> bool:
+    """Return whether ``run`` predates the correction, which could change the bytes of its ``scenario``."""
+    if scenario.mesh.send_padding is not None or scenario.mesh.replicas == 1 or scenario.optimizer.elementwise:
+        return False
+    environment = read_json_or_empty(run / "environment.json")
+    return bool(environment) and infer_initial_revision(environment) < _REVISION
 
 
 def adopt_padding(run: Path, saved: dict[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import yaml
 import simdist
 from simdist import Scenario
 from simdist.optimizers import OrthDion
+from simdist.results.numerics import NumericsWarning
 from simdist.runs.estimate.core import plan
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.retiming import retime_step
@@ -115,6 +116,9 @@ def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, shar
         data.get("scenario", data).get("mesh", {}).pop("send_padding", None)
         data |= {"numerics_revision": 5} if "numerics_revision" in data else {}
         file.write_text((yaml.safe_dump if file.suffix == ".yaml" else json.dumps)(data))
+    with pytest.warns(NumericsWarning):
+        repeated = simdist.run(folder, tmp_path / "again", settings={"steps": 2}, progress=False)
+    assert repeated.summary["ledger_sha256"] == whole.summary["ledger_sha256"]
     resumed = simdist.resume(folder, settings={"steps": 2}, progress=False)
     assert bool(resumed.scenario.mesh.send_padding) == is_pinned
     for key in ("params_sha256", "ledger_sha256"):
