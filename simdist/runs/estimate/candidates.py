@@ -29,6 +29,7 @@ class Candidate:
         across_replicas: whether the method applies only to a mesh with several replicas.
         study: further overrides for the small model of a convergence study; None to leave the method out of it.
         exact: whether the method makes the baseline's updates if it has the same global batch.
+        unsharded: further overrides that apply if the replicas have no shards, and if they make the step faster.
     """
 
     label: str
@@ -39,12 +40,15 @@ class Candidate:
     across_replicas: bool = True
     study: Mapping[str, Any] | None = field(default_factory=dict)
     exact: bool = False
+    unsharded: Mapping[str, Any] = field(default_factory=dict)
 
 
 _RANKS = tuple(2**power for power in range(8))
 _RANK_FRACTIONS = tuple(2.0**-power for power in range(8, 0, -1))
 _POWERSGD = {"compression.replicas": {"name": "powersgd", "rank": 32, "matrices": "whole"}}
 _MUON = {"optimizer": {"name": "muon", "lr": 0.02}}
+# By default, unsharded replicas divide Muon's orthogonalization and exchange the results, also over a slow link.
+_REPEATED = {"optimizer.form": "gather"}
 # The README of microsoft/dion reports that rank 1/4 nearly matches full rank at 3B parameters. It only expects lower
 # ranks to work, from 10B.
 _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4}}
@@ -69,7 +73,7 @@ _FOUR_BIT_ORTH_DION = Candidate(
 
 CANDIDATES = (
     Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
-    Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY),
+    Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY, unsharded=_REPEATED),
     Candidate(
         "Orth-Dion",
         _ORTH_DION,

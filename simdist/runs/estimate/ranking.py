@@ -236,8 +236,8 @@ def rank_methods(
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                add_row(candidate, *planner(varied))
-                scenarios[candidate.label] = varied
+                chosen, scenarios[candidate.label], planned = _plan_fastest_form(candidate, varied, planner)
+                add_row(chosen, *planned)
         except InputError as error:
             left_out[candidate.label] = str(error)
     winner, fastest, _ = min(rows, key=lambda entry: _rank_plan(entry[1]))
@@ -268,6 +268,20 @@ def rank_methods(
     ranked = _sort_methods(methods[:listed])
     site = alone.site if alone else None
     return Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(methods[listed:]))
+
+
+def _plan_fastest_form(
+    candidate: Candidate, scenario: Scenario, planner: Callable[[Scenario], tuple[RunEstimate, MemoryFit]]
+) -> tuple[Candidate, Scenario, tuple[RunEstimate, MemoryFit]]:
+    """Return the candidate with its scenario and plan, including its ``unsharded`` settings if they are faster."""
+    planned = planner(scenario)
+    mesh = planned[0].scenario.mesh
+    if candidate.unsharded and mesh.shards == 1 and mesh.replicas > 1:
+        varied = vary_scenario(scenario, candidate.unsharded)
+        rival = planner(varied)
+        if _rank_plan(rival[0]) < _rank_plan(planned[0]):
+            return replace(candidate, settings={**candidate.settings, **candidate.unsharded}), varied, rival
+    return candidate, scenario, planned
 
 
 def add_bf16_label(ranking: Ranking) -> Ranking:
