@@ -59,7 +59,7 @@ def _find_script_siblings() -> dict[str, Path]:
     found = {}
     for folder in _script_folders:
         local = {entry.stem for entry in folder.iterdir()} - {"simdist", MAIN}
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             if name.partition(".")[0] in local and (file := getattr(module, "__file__", None)):
                 stem = folder.joinpath(*name.split("."))
                 if Path(file) in (stem.with_suffix(".py"), stem / "__init__.py"):
@@ -128,7 +128,8 @@ def find_main_file() -> Path | None:
 
 def find_loaded_files() -> dict[str, ModuleType]:
     """Return the module of each user file that this process imported by path, by the file's absolute path."""
-    loaded = [module for name, module in list(sys.modules.items()) if name.startswith(USER_MODULE_PREFIX)]
+    # A tracker may import in another thread, and only copy() is atomic.
+    loaded = [module for name, module in sys.modules.copy().items() if name.startswith(USER_MODULE_PREFIX)]
     modules = {resolve_absolute_path(file): module for module in loaded if (file := getattr(module, "__file__", None))}
     return modules | {str(file): sys.modules[name] for name, file in _find_script_siblings().items()}
 

@@ -29,7 +29,7 @@ def install_import_hook() -> None:
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         # The default finder would load a second copy of a moved package's modules, so this one goes first.
         sys.meta_path.insert(0, _Finder())
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             if name.partition(".")[0] == "simdist":
                 _serve_old_names(module)
 

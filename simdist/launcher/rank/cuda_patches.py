@@ -51,7 +51,7 @@ def rewrite_arguments(owner: Any, name: str, rewrite: Callable[[dict[str, Any]],
 def replace_imported(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
     """Replace a function of ``torch.distributed`` in all of its modules that have imported it."""
     name = original.__name__
-    for module_name, module in list(sys.modules.items()):
+    for module_name, module in sys.modules.copy().items():
         if module_name.startswith("torch.distributed") and vars(module).get(name) is original:
             setattr(module, name, functools.wraps(original)(replacement))
 

@@ -89,7 +89,7 @@ def _replace_device_classes() -> None:
     for name, recording in (("Stream", streams.Stream), ("Event", streams.Event)):
         original = getattr(torch, name)
         setattr(torch, name, make_class_proxy(original, choose_by_caller(recording, original)))
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if name.startswith("torch.optim.") and "_get_capturable_supported_devices" in vars(module):
             vars(module)["_get_capturable_supported_devices"] = _list_capturable_devices
 

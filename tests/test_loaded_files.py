@@ -1,0 +1,30 @@
+"""The registry's list of user files, which a run reads while its trackers import their libraries."""
+
+import gc
+import sys
+
+from simdist import registry
+
+
+def test_user_files_are_listed_while_another_thread_imports(tmp_path, monkeypatch):
+    """Before Python 3.12, any allocation can start a collection, during which a tracker's thread may run."""
+    monkeypatch.setattr(registry, "_script_folders", [tmp_path])
+    expected = registry.find_loaded_files()
+    added = []
+
+    def import_module(phase, info):
+        added.append(f"imported_meanwhile_{len(added)}")
+        sys.modules[added[-1]] = sys
+
+    thresholds = gc.get_threshold()
+    # Tuples that Python reuses do not count as allocations.
+    held = [(i, i) for i in range(5000)]
+    gc.callbacks.append(import_module)
+    gc.set_threshold(len(held) // 100, 10**6, 10**6)
+    try:
+        assert registry.find_loaded_files() == expected
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(import_module)
+        for name in added:
+            del sys.modules[name]
