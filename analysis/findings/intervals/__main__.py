@@ -3,7 +3,7 @@
 Usage: ``python -m analysis.findings.intervals [--quick | --report] [ARM ...]``
 
 Each arm is a study folder below ``--out``. Arms that are in the CSV files beside this one are skipped.
-:mod:`analysis.findings.retime` writes their times, and ``--report`` then writes ``tables.md``.
+:mod:`analysis.findings.retime` writes their times, and ``--report`` then writes ``tables.md`` and the figure.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from analysis.findings.intervals import design, outcomes, training
+from analysis.findings.intervals.figure import draw_figure
 
 HERE = Path(__file__).parent
+FIGURE = HERE.parents[2] / "docs" / "images" / "intervals.png"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -24,10 +26,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--out", type=Path, help="by default runs/intervals, or runs/intervals-quick")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--quick", action="store_true", help="a smoke test, whose files stay below --out")
-    mode.add_argument("--report", action="store_true", help="train nothing, and write the tables")
+    mode.add_argument("--report", action="store_true", help="train nothing, and write the tables and the figure")
     options = parser.parse_args(arguments)
     if options.report:
-        (HERE / "tables.md").write_text(outcomes.format_tables(outcomes.read_results(HERE)), encoding="utf-8")
+        finished = outcomes.read_results(HERE)
+        (HERE / "tables.md").write_text(outcomes.format_tables(finished), encoding="utf-8")
+        draw_figure(finished, FIGURE)
         print(f"Tables: {HERE / 'tables.md'}")
         return
     arms = {label: arm for label, arm in design.build_arms().items() if arm.axes}

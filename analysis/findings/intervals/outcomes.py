@@ -57,7 +57,8 @@ def format_tables(results: StudyResults) -> str:
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _list_targets(runs: pd.DataFrame) -> pd.Series:
+def list_targets(runs: pd.DataFrame) -> pd.Series:
+    """Return the baseline's worst final loss by budget, the largest budget first."""
     return runs[runs.method == BASELINE].groupby("steps").val_loss.max()[::-1]
 
 
@@ -81,14 +82,14 @@ def _describe_endings(runs: pd.DataFrame) -> Iterator[str]:
 
 def _describe_times(results: StudyResults) -> Iterator[str]:
     yield "## Time to a loss"
-    for (steps, target), latency in product(_list_targets(results.runs).items(), design.LATENCIES.values()):
+    for (steps, target), latency in product(list_targets(results.runs).items(), design.LATENCIES.values()):
         runs = results.runs[results.runs.latency == latency]
         yield f"### To {target:.3f}, the loss of {BASELINE} after {steps} steps, {latency} apart"
         yield from _describe_race(outcomes.interpolate_times(runs, results.alone, target))
 
 
 def _describe_plans(results: StudyResults) -> Iterator[str]:
-    targets = _list_targets(results.runs)
+    targets = list_targets(results.runs)
     yield "## At real size"
     yield (
         "Each site has eight H100s and one replica. Times are per micro-batch. *To a loss*, they are multiplied by\n"
