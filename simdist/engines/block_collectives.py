@@ -22,9 +22,10 @@ from torch import Tensor
 from simdist.codecs import Payload, payload_bytes
 from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.block_memory import FlatParts, RunningSum
+from simdist.engines.block_sum import BlockGroup, BlockSum
 from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import format_request
-from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees, pairwise_sum, select_chunk
+from simdist.engines.collective_ops import Subtree, chunk_length, pairwise_sum, select_chunk
 from simdist.engines.ipc.base import TensorSpec
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
@@ -35,28 +36,6 @@ from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective,
 _ALIGNMENT = 64
 #: Bytes from which a copy leaves the cache.
 _LARGE_BYTES = 2**21
-
-
-class BlockGroup:
-    """A process group, split into the ranks that this process hosts and those that each other process hosts."""
-
-    def __init__(self, members: Sequence[int], local: range, blocks: Sequence[range], me: int) -> None:
-        self.size = len(members)
-        self.local = ranks_in_block(members, local)
-        #: Group ranks hosted by each other block that has any, in block order.
-        self.others = {
-            b: ranks for b, block in enumerate(blocks) if b != me and len(ranks := ranks_in_block(members, block))
-        }
-
-
-def ranks_in_block(members: Sequence[int], block: range) -> range:
-    """Return the group ranks of those ``members`` (worker indices) that lie in the worker range ``block``.
-
-    >>> ranks_in_block(range(1, 8, 4), range(4, 8))
-    range(1, 2)
-    """
-    inside = [i for i, worker in enumerate(members) if worker in block]
-    return range(inside[0], inside[-1] + 1) if inside else range(0)
 
 
 class BlockCollective(ABC):
@@ -79,6 +58,7 @@ class BlockCollective(ABC):
         self.dtype: torch.dtype = self.first.tensor.dtype
         self.outgoing: dict[int, list[Tensor]] = defaultdict(list)
         self.incoming: dict[int, list[TensorSpec]] = defaultdict(list)
+        self.sums: list[BlockSum] = []
         self.ops: tuple[CollectiveOp, ...] = ()
         shape = self.first.tensor.shape
         for position, request in enumerate(requests):
@@ -119,17 +99,13 @@ class BlockAllReduce(BlockCollective):
     """An all-reduce: inputs are encoded and summed, and the sum is encoded again for distribution."""
 
     def prepare(self) -> None:
-        self.partial: list[dict[Subtree, Tensor]] = []
         for group_index, group in enumerate(self.groups):
-            nodes = covering_subtrees(0, group.size, group.local[0], group.local[-1] + 1)
-            partial = self._sum_subtrees(group_index, group.local, nodes)
-            self.partial.append(partial)
-            for block, remote_ranks in group.others.items():
-                self.outgoing[block] += [self.portion(partial[node], remote_ranks, group.size) for node in nodes]
-                spec = TensorSpec.of(self.portion(partial[nodes[0]], group.local, group.size))
-                self.incoming[block] += [spec] * len(
-                    covering_subtrees(0, group.size, remote_ranks[0], remote_ranks[-1] + 1)
-                )
+            partial = self._sum_subtrees(group_index, group.local, group.list_subtrees(group.local))
+            self.sums.append(self.start_sum(group, partial))
+
+    def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
+        """Start adding the local ``partial`` sums to those of the other processes."""
+        return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
         """Return the sum of the encoded inputs over each of ``nodes``, which together cover the local ``ranks``."""
@@ -144,10 +120,6 @@ class BlockAllReduce(BlockCollective):
             values.append(value)
         return {(a, b): pairwise_sum(values[a - ranks[0] : b - ranks[0]]) for a, b in nodes}
 
-    def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
-        """Return the part of a partial sum that the ranks ``wanted`` need. An all-reduce needs all of it."""
-        return x
-
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         """Return each local rank's output, given the sum."""
         return [self.coder.finalize_sum(total / group.size if self.first.mean else total, lead=0)] * len(group.local)
@@ -155,14 +127,7 @@ class BlockAllReduce(BlockCollective):
     def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
         result: list[Any] = [None] * len(self.requests)
         for group_index, group in enumerate(self.groups):
-            partial = self.partial[group_index]
-            if group.others:
-                partial = {node: self.portion(x, group.local, group.size) for node, x in partial.items()}
-                for block, remote_ranks in group.others.items():
-                    for node in covering_subtrees(0, group.size, remote_ranks[0], remote_ranks[-1] + 1):
-                        partial[node] = next(arrived[block])
-            # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
-            total = combine_subtree_sums(0, group.size, partial).to(self.dtype)
+            total = self.sums[group_index].total()
             for rank, x in zip(group.local, self.deliver(total, group), strict=True):
                 result[self.local_position(group_index, rank)] = x
         return result
@@ -171,10 +136,12 @@ class BlockAllReduce(BlockCollective):
 class BlockReduceScatter(BlockAllReduce):
     """A reduce-scatter: each rank receives only its chunk of the sum, which is not encoded again."""
 
-    def portion(self, x: Tensor, wanted: range, size: int) -> Tensor:
-        dim = self.first.dim
-        length = select_chunk(x, dim, 0, size).shape[dim]
-        return x.narrow(dim, wanted[0] * length, len(wanted) * length)
+    def start_sum(self, group: BlockGroup, partial: dict[Subtree, Tensor]) -> BlockSum:
+        def select(x: Tensor, ranks: range) -> Tensor:
+            length = chunk_length(x, self.first.dim, group.size)
+            return x.narrow(self.first.dim, ranks.start * length, len(ranks) * length)
+
+        return BlockSum(group, partial, self.dtype, select if group.others else None)
 
     def deliver(self, total: Tensor, group: BlockGroup) -> list[Tensor]:
         # The total has exactly one chunk per local rank.

@@ -19,6 +19,7 @@ from torch import Tensor
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
 from simdist.engines.block_memory import BlockMemory
+from simdist.engines.block_sum import BlockSum
 from simdist.engines.checkpoint_state import SavedBlock, StateForm, select_saved_states
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local, format_request
 from simdist.engines.ipc.base import Exchange, TensorSpec
@@ -106,7 +107,9 @@ class BlockResolver(Resolver):
             else:
                 items.append(None)
                 ops.append((describe_local(first),))
-        arrived = exchange_collectives(self.exchange, [part for part in items if part], self.wave_header(waves[0]))
+        parts = [part for part in items if part]
+        sums = [total for part in parts for total in part.sums]
+        arrived = exchange_collectives(self.exchange, parts, self.wave_header(waves[0]), sums)
         columns = [part.answers(arrived) if part else [None] * len(waves) for part in items]
         return [tuple(column[i] for column in columns) for i in range(len(waves))], group_by_phase(ops)
 
@@ -141,18 +144,33 @@ class PendingCollective(Protocol):
 
 
 def exchange_collectives(
+    exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader, sums: Sequence[BlockSum] = ()
+) -> dict[int, Iterator[Tensor]]:
+    """Complete ``sums``, and return the tensors that arrive for ``parts``. All of these were issued together.
+
+    Each round takes one message per pair of processes, and only large sums need a second round.
+    """
+    arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
+    while sums := [total for total in sums if total.incoming]:
+        for total in sums:
+            total.receive(arrived)
+        arrived = _swap_tensors(exchange, sums, topic)
+    return remaining
+
+
+def _swap_tensors(
     exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader
 ) -> dict[int, Iterator[Tensor]]:
-    """Exchange the tensors of all collectives that were issued together, in one message per pair of processes."""
-    blocks = range(len(exchange.blocks))
-    outgoing = {b: [x for part in parts for x in part.outgoing.get(b, [])] for b in blocks}
-    incoming = {b: [x for part in parts for x in part.incoming.get(b, [])] for b in blocks}
-    arrived = exchange.swap(
-        {b: tensors for b, tensors in outgoing.items() if tensors},
-        {b: tensors for b, tensors in incoming.items() if tensors},
-        topic,
-    )
-    return {b: iter(tensors) for b, tensors in arrived.items()}
+    outgoing: dict[int, list[Tensor]] = {}
+    incoming: dict[int, list[TensorSpec]] = {}
+    for part in parts:
+        for block, tensors in part.outgoing.items():
+            outgoing.setdefault(block, []).extend(tensors)
+        for block, specs in part.incoming.items():
+            incoming.setdefault(block, []).extend(specs)
+    if not (outgoing or incoming):
+        return {}
+    return {block: iter(tensors) for block, tensors in exchange.swap(outgoing, incoming, topic).items()}
 
 
 def _kind(request: Request) -> str:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
+from simdist.engines.block_sum import BlockSum
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
@@ -25,7 +26,7 @@ from simdist.engines.cohort.stacked import LEADING_DIMS, StackedOps, StackedReso
 from simdist.engines.collective_ops import stacked_chunks
 from simdist.engines.ipc.base import Exchange
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
-from simdist.engines.lockstep import PendingCollective, Resolver, exchange_collectives, resolve_wave
+from simdist.engines.lockstep import Resolver, exchange_collectives, resolve_wave
 from simdist.engines.payload_encoding import RequestCodec
 from simdist.errors import InputError
 from simdist.program import Axis, Mesh, MeshShape, Worker
@@ -76,18 +77,22 @@ class StackedBlockResolver(Resolver):
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         (wave,) = waves
         self.inside.step = self.step
-        parts: list[PendingCollective] = []
+        parts: list[BlockCollective] = []
+        sums: list[BlockSum] = []
 
         def start(request: Collective) -> tuple[Any, Sequence[CollectiveOp]]:
             if request.axis.size == self.shape.size(request.axis.name):
                 return self.inside.execute(request)
             crossing = self._start_cross_block(request, self.inside.coder_for(request))
-            part = crossing.part if isinstance(crossing, _CrossBlockCollective) else crossing
-            parts.append(part)
-            return crossing, part.ops
+            if isinstance(crossing, ReplicaAllReduce):
+                sums.extend(crossing.sums)
+                return crossing, crossing.ops
+            parts.append(crossing.part)
+            sums.extend(crossing.part.sums)
+            return crossing, crossing.part.ops
 
         (results,), ops = resolve_wave(wave, start)
-        arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave)) if parts else {}
+        arrived = exchange_collectives(self.exchange, parts, self.wave_header(wave), sums)
         return [tuple(self._complete(result, arrived) for result in results)], ops
 
     def finish(self) -> None:
@@ -95,7 +100,7 @@ class StackedBlockResolver(Resolver):
 
     def _complete(self, result: Any, arrived: dict[int, Iterator[Tensor]]) -> Any:
         if isinstance(result, ReplicaAllReduce):
-            return result.finish(arrived)
+            return result.finish()
         return self._restack(result, arrived) if isinstance(result, _CrossBlockCollective) else result
 
     def _start_cross_block(self, request: Collective, coder: RequestCodec) -> _CrossBlockCollective | ReplicaAllReduce:

@@ -11,7 +11,8 @@ from torch import Tensor
 
 from simdist.codecs import Codec, Noise, payload_bytes, silent
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp
-from simdist.engines.block_collectives import BLOCK_COLLECTIVES, BlockCollective, BlockGroup
+from simdist.engines.block_collectives import BLOCK_COLLECTIVES, BlockCollective
+from simdist.engines.block_sum import BlockGroup
 from simdist.engines.codec_costs import send_op
 from simdist.engines.codec_selection import WireCodecs, describe_diagnostic
 from simdist.engines.event.checkpoint_state import EncodedMessage

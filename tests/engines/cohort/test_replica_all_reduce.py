@@ -22,7 +22,10 @@ BLOCKS = [range(2), range(2, 8), range(8, 10)]
 
 @pytest.mark.parametrize("stored", [(5, 2), (1, 2), (5, 1)])
 @pytest.mark.parametrize("codec", ["bf16", "bf16(accumulate=wire)", "int8(bucket=7)"])
-def test_it_matches_the_all_reduce_of_single_workers(codec, stored):
+@pytest.mark.parametrize("sliced", [False, True])
+def test_it_matches_the_all_reduce_of_single_workers(codec, stored, sliced, monkeypatch):
+    if sliced:
+        monkeypatch.setattr("simdist.engines.block_sum.MIN_SAVED_BYTES", 0)
     x = normal((*stored, 3, 4), 0, "x").float()
     request = inline_worker(MESH, 0, 0).mesh.replicas.mean_request(None)
     coder = WireCodecs({"factors": codec}).coder(request, 1)
@@ -36,10 +39,17 @@ def test_it_matches_the_all_reduce_of_single_workers(codec, stored):
         ReplicaAllReduce(request, x[own.start : own.stop] if len(x) > 1 else x, coder, replicas, me, MESH.shards)
         for me, own in enumerate(replicas)
     ]
-    for me, part in enumerate(parts):
-        sent = {block: other.outgoing[me] for block, other in enumerate(parts) if block != me}
-        assert part.incoming == {block: [*map(TensorSpec.of, tensors)] for block, tensors in sent.items()}
-        assert torch.equal(part.finish({block: iter(tensors) for block, tensors in sent.items()}), expected)
+    sums = [part.sums[0] for part in parts]
+    rounds = 0
+    while sums[0].incoming:
+        rounds += 1
+        sent = [{b: other.outgoing[me] for b, other in enumerate(sums) if b != me} for me in range(len(sums))]
+        for total, arrived in zip(sums, sent, strict=True):
+            assert total.incoming == {block: [*map(TensorSpec.of, tensors)] for block, tensors in arrived.items()}
+            total.receive({block: iter(tensors) for block, tensors in arrived.items()})
+    assert rounds == (2 if sliced else 1)
+    for part in parts:
+        assert torch.equal(part.finish(), expected)
         assert part.ops == plain.ops
 
 
