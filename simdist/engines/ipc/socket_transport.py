@@ -7,14 +7,14 @@ import socket
 import struct
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from itertools import groupby
 
-import torch
 from torch import Tensor
 
 from simdist.engines.ipc.base import Exchange, TensorSpec
 from simdist.engines.ipc.desync_check import HEADER_BYTES, WaveHeader
+from simdist.engines.ipc.message_buffers import IncomingMessage, pack_messages
 from simdist.engines.ipc.rendezvous import PeerDisconnectedError
+from simdist.program.state_serialization import CPU
 
 #: Timeout for waiting on another block. It is long because paced transfers can be slow.
 PEER_TIMEOUT_SECONDS = 3600
@@ -61,21 +61,20 @@ class SocketExchange(Exchange):
     def swap(
         self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[TensorSpec]], topic: WaveHeader
     ) -> dict[int, list[Tensor]]:
-        sizes = {block: sum(like.nbytes for like in likes) for block, likes in incoming.items()}
-        arrived = self._transfer(outgoing, sizes, topic)
-        return {block: _unpack(arrived[block], likes) for block, likes in incoming.items()}
+        messages = {block: IncomingMessage(specs, CPU) for block, specs in incoming.items()}
+        self._transfer(pack_messages(outgoing, CPU), {block: one.buffers for block, one in messages.items()}, topic)
+        return {block: message.unpack() for block, message in messages.items()}
 
     def barrier(self, topic: WaveHeader) -> None:
-        self._transfer(dict.fromkeys(self._connections, ()), dict.fromkeys(self._connections, 0), topic)
+        self._transfer(dict.fromkeys(self._connections, ()), dict.fromkeys(self._connections, ()), topic)
 
     def _transfer(
-        self, outgoing: Mapping[int, Sequence[Tensor]], sizes: Mapping[int, int], topic: WaveHeader
-    ) -> dict[int, Tensor]:
-        """Send and receive concurrently, since all processes would deadlock if each sent first."""
+        self, outgoing: Mapping[int, Sequence[Tensor]], incoming: Mapping[int, Sequence[Tensor]], topic: WaveHeader
+    ) -> None:
+        """Send and fill byte buffers concurrently, since all processes would deadlock if each sent first."""
         header = memoryview(topic.to_bytes())
-        to_send = {block: [header, *_pack(tensors)] for block, tensors in outgoing.items()}
-        arriving = {block: _IncomingMessage(size) for block, size in sizes.items()}
-        to_receive = dict(arriving)
+        to_send = {block: [header, *(x.numpy().data for x in buffers)] for block, buffers in outgoing.items()}
+        to_receive = {block: _Arrival(buffers) for block, buffers in incoming.items()}
         while to_send or to_receive:
             progressed = False
             for block in list(to_send):
@@ -88,7 +87,6 @@ class SocketExchange(Exchange):
                     del to_receive[block]
             if not progressed:
                 self._wait(to_send.keys(), to_receive.keys())
-        return {block: arrival.body for block, arrival in arriving.items()}
 
     def _send(self, block: int, parts: list[memoryview]) -> bool:
         """Send as much as the socket accepts and return whether any progress was made."""
@@ -104,7 +102,7 @@ class SocketExchange(Exchange):
             parts[0] = parts[0][sent:]
         return True
 
-    def _receive(self, block: int, arrival: _IncomingMessage, topic: WaveHeader) -> bool:
+    def _receive(self, block: int, arrival: _Arrival, topic: WaveHeader) -> bool:
         """Read the available bytes and return whether any progress was made."""
         try:
             nbytes = self._connections[block].recv_into(arrival.left[0])
@@ -161,7 +159,7 @@ def _peer_host(block: int, connection: socket.socket) -> str:
         raise PeerDisconnectedError(f"lost connection to actor {block} ({error.strerror})") from error
 
 
-class _IncomingMessage:
+class _Arrival:
     """A partially received message.
 
     Attributes:
@@ -169,32 +167,7 @@ class _IncomingMessage:
         header_received: Whether the header has been received.
     """
 
-    def __init__(self, nbytes: int) -> None:
+    def __init__(self, buffers: Sequence[Tensor]) -> None:
         self.topic = bytearray(HEADER_BYTES)
-        self.body = torch.empty(nbytes, dtype=torch.uint8)
         self.header_received = False
-        self.left = [memoryview(self.topic)]
-        if nbytes:
-            self.left.append(self.body.numpy().data)
-
-
-def _pack(tensors: Sequence[Tensor]) -> list[memoryview]:
-    """Return the tensors' bytes in order. Consecutive tensors on a GPU reach the host in one copy."""
-    # Clone to a dense layout, because views with unusual strides or offsets cannot be reinterpreted as bytes.
-    flat = (x.detach().clone(memory_format=torch.contiguous_format).reshape(-1) for x in tensors if x.numel())
-    parts: list[Tensor] = []
-    for on_host, group in groupby((x.view(torch.uint8) for x in flat), key=lambda x: x.is_cpu):
-        members = list(group)
-        parts += members if on_host else [torch.cat(members).cpu()]
-    return [part.numpy().data for part in parts]
-
-
-def _unpack(buffer: Tensor, specs: Sequence[TensorSpec]) -> list[Tensor]:
-    copies = {device: buffer.to(device) for device in {spec.device for spec in specs}}
-    result = []
-    offset = 0
-    for spec in specs:
-        # Clone, because a slice at an arbitrary offset may be misaligned for wider dtypes.
-        result.append(copies[spec.device][offset : offset + spec.nbytes].clone().view(spec.dtype).reshape(spec.shape))
-        offset += spec.nbytes
-    return result
+        self.left = [memoryview(self.topic), *(x.numpy().data for x in buffers)]
