@@ -73,10 +73,10 @@ PACKAGES = {
     "network": "files machine",
     "timing": "program codecs communication network files",
     # Execution
-    "engines": "program codecs exchange communication timing machine",
+    "engines": "program codecs exchange communication timing files machine",
     "optim": "program codecs aggregation optimizers engines",
     "launcher": "program codecs workloads communication engines machine",
-    "ray": "program engines launcher machine",
+    "ray": "program engines launcher files machine",
     # Settings
     "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
     "engines launcher files machine",
@@ -126,7 +126,12 @@ LIBRARY_USERS: dict[str, tuple[str, ...]] = {
     "PIL": ("simdist/workloads/data/image_folder.py",),
     "yaml": ("simdist/files/yaml_io.py",),
     "typer": tuple(f"simdist/commands/{name}.py" for name in ("cli", "declarations/*", "output", "options")),
-    "torch.distributed": ("simdist/optim/*.py", "simdist/launcher/rank/*.py", "scenarios/scripts/*.py"),
+    "torch.distributed": (
+        "simdist/engines/ipc/torch_transport.py",
+        "simdist/optim/*.py",
+        "simdist/launcher/rank/*.py",
+        "scenarios/scripts/*.py",
+    ),
 }
 
 #: Scripts that compare simdist with a reference. They may use its internals and torch.distributed.
@@ -161,6 +166,7 @@ UNPORTABLE_FUNCTIONS = re.compile(
 #: The files that may read the wall clock, because they drive a run or wait for other processes.
 WALL_TIME = (
     "simdist/compat/record_runs.py",  # formats the date of a file, and reads no clock
+    "simdist/engines/ipc/torch_transport.py",  # states timeouts, and reads no clock
     "simdist/machine/cpu_load.py",
     "simdist/machine/signals.py",
     "simdist/runs/builders.py",

@@ -191,6 +191,11 @@ def connect_peers(
     return connections
 
 
+def check_reachable(endpoint: PeerEndpoint, from_host: str) -> None:
+    """Raise PeerUnreachableError unless ``endpoint`` accepts a connection within RENDEZVOUS_TIMEOUT_SECONDS."""
+    _connect(endpoint, from_host, b"", time.monotonic() + RENDEZVOUS_TIMEOUT_SECONDS).close()
+
+
 def _seconds_left(deadline: float) -> float:
     return max(0.01, deadline - time.monotonic())
 
