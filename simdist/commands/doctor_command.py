@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import platform
 import shlex
 import sys
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
-from simdist.machine.limits import machine_memory
+from simdist.machine.limits import count_cores, machine_memory
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.results.io.run_reader import read_run
 from simdist.runs import runner
@@ -79,7 +78,7 @@ def _checks() -> Iterator[tuple[str, str, str]]:
     for extra, names in extras.items():
         missing = [name for name in names if _version(name) is None]
         yield f"extra {extra}", f"not installed: pip install {' '.join(missing)}" if missing else "installed", ""
-    yield "cores", str(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()), ""
+    yield "cores", str(count_cores()), ""
     yield "memory", f"{machine_memory() / 1e9:.1f} GB", ""
     yield "GPU", _gpu(), ""
     yield _self_test()

@@ -7,10 +7,10 @@ created. The limits are based on measurements: at a limit, the work takes minute
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import NamedTuple
 
 from simdist.errors import InputError
+from simdist.machine.container_limits import list_cpu_quotas, list_memory_limits
 from simdist.units import format_size
 
 
@@ -60,19 +60,23 @@ SWEEP_POINT_LIMIT = CountLimit(
     10_000, "combinations", "each is a separate run, and all are validated before the first one starts"
 )
 
-#: Container memory limit on Linux, for cgroup v2 and v1.
-_CGROUP_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+
+class MemoryNeed(NamedTuple):
+    """Lower bounds on the bytes that a process needs on its host and on its GPU."""
+
+    host: int
+    gpu: int = 0
 
 
 def machine_memory() -> int:
     """Return the memory available to this process in bytes: physical memory, or a lower container limit."""
-    sizes = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for file in _CGROUP_FILES:
-        try:
-            sizes.append(int(Path(file).read_text("ascii")))
-        except (OSError, ValueError):  # no such cgroup, or the value is "max"
-            continue
-    return min(sizes)
+    return min([os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), *list_memory_limits()])
+
+
+def count_cores() -> int:
+    """Return the number of CPU cores available to this process: those it may run on, or a lower container quota."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(1, int(min([cores, *list_cpu_quotas()])))
 
 
 def check_memory(needed: float, what: str, instead: str) -> None:
