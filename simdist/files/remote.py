@@ -6,7 +6,6 @@ changed files are transferred. ``summary.json`` is uploaded last, so its presenc
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import shlex
@@ -15,9 +14,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from simdist.errors import InputError, RunError, SimdistError, suggest
+from simdist.files.block_files import digest_file
 from simdist.files.import_trust import check_url_allowed
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.url_redaction import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember_url, restore_data
@@ -34,8 +34,6 @@ _owner_tokens: dict[str, str] = {}
 SUMMARY_FILE = "summary.json"
 #: Completion markers that readers look for first, and that are therefore uploaded last.
 _COMPLETION_MARKERS = ("manifest.json", SUMMARY_FILE)
-#: Read size in bytes for hashing.
-_READ_BYTES = 1 << 20
 #: Protocols suggested when an unknown one is given.
 _COMMON_PROTOCOLS = ("s3", "gs", "abfs", "file", "hdfs", "sftp", "memory")
 
@@ -231,7 +229,7 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
     with _translate_errors(url, "written", RunError):
         previous = remote.read_index()
         sizes = remote.list_files() if previous else {}
-        current = {name: _size_and_hash(folder / name) for name in list_local_files(folder)}
+        current: dict[str, list[Any]] = {name: [*digest_file(folder / name)] for name in list_local_files(folder)}
 
         def is_there(name: str) -> bool:
             return previous.get(name) == current[name] and name in sizes and sizes[name] in (None, current[name][0])
@@ -289,7 +287,7 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
             if ".." in name.split("/") or name.startswith("/"):  # a key such as run//tmp/x gives an absolute name
                 raise InputError(f"got the URL {url!r} with a file {name!r}; expected only paths inside the folder")
             target = folder / name
-            if target.is_file() and index.get(name) == _size_and_hash(target):
+            if target.is_file() and index.get(name) == [*digest_file(target)]:
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
             partial = target.with_name(f".{target.name}.fetching")
@@ -371,15 +369,6 @@ def _upload_order(name: str) -> int:
     """Return a sort key that uploads files that signal completion, such as ``summary.json``, after all others."""
     base = name.rpartition("/")[2]
     return _COMPLETION_MARKERS.index(base) + 1 if base in _COMPLETION_MARKERS else 0
-
-
-def _size_and_hash(path: Path) -> list[int | str]:
-    digest, size = hashlib.sha256(), 0
-    with path.open("rb") as file:
-        while block := file.read(_READ_BYTES):
-            digest.update(block)
-            size += len(block)
-    return [size, digest.hexdigest()]
 
 
 def _safe_cause(error: Exception, url: str) -> Exception | None:
