@@ -19,17 +19,22 @@ from typing import Any, Literal, NamedTuple, cast
 import torch
 
 from simdist.errors import InputError
+from simdist.files.block_files import StoredBlock
 from simdist.program.state_serialization import CPU, PlainData, find_device
 
 #: Whether a block saves one state per worker, or one state with leading worker axes for a stacked cohort.
 StateForm = Literal["workers", "cohort"]
+#: The output of ``torch.save``, in memory or in a checkpoint's folder.
+Archive = bytes | StoredBlock
+#: Loading to this device gives the structure of a state, and reads none of its tensors.
+META = torch.device("meta")
 
 
 class SerializedBlock(NamedTuple):
     """The bytes of a serialized :class:`SavedBlock`, and the range of workers whose states they contain."""
 
     workers: range
-    data: bytes
+    data: Archive
 
 
 @dataclass(frozen=True)
@@ -54,7 +59,7 @@ class SavedBlock:
         return file.getvalue()
 
     @classmethod
-    def from_bytes(cls, data: bytes, device: torch.device = CPU) -> SavedBlock:
+    def from_bytes(cls, data: Archive, device: torch.device = CPU) -> SavedBlock:
         """Load worker states that :meth:`to_bytes` serialized, placing the tensors saved from a GPU on ``device``.
 
         Raises:
@@ -70,7 +75,7 @@ class SavedBlock:
             ) from error
 
 
-def load_plain_data(data: bytes, device: torch.device = CPU) -> Any:
+def load_plain_data(data: Archive, device: torch.device = CPU) -> Any:
     """Load ``torch.save`` output with ``weights_only=True``, placing the tensors saved from a GPU on ``device``.
 
     Raises:
@@ -81,7 +86,8 @@ def load_plain_data(data: bytes, device: torch.device = CPU) -> Any:
         return storage if saved_from == "cpu" or device == CPU else storage.to(device=device)
 
     try:
-        return torch.load(io.BytesIO(data), map_location=place, weights_only=True)
+        with data.open() if isinstance(data, StoredBlock) else io.BytesIO(data) as file:
+            return torch.load(file, map_location=META if device == META else place, weights_only=True)
     except torch.OutOfMemoryError:  # a RuntimeError, but the file is intact
         raise
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
@@ -109,7 +115,7 @@ def move_cpu_checkpoint(plain: Any, device: torch.device) -> Any:
 
 
 def select_saved_states(
-    blocks: Sequence[bytes], workers: range, form: StateForm, device: torch.device = CPU
+    blocks: Sequence[Archive], workers: range, form: StateForm, device: torch.device = CPU
 ) -> list[PlainData]:
     """Return the states of ``workers`` from a checkpoint's serialized parts (``blocks``), for a run on ``device``.
 

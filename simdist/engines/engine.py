@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import resource
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -20,6 +22,8 @@ from simdist.engines.determinism import require_determinism
 from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import SingleBlockExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist.files.block_files import StoredBlock, write_blocks
+from simdist.machine.limits import count_cores
 from simdist.machine.numerics_fingerprint import NodeInfo, get_fingerprint, get_versions
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
@@ -50,6 +54,10 @@ class BaseEngine(ABC):
     def nodes(self) -> list[NodeInfo]:
         """Return machine information for each compute process. The default describes only the current process."""
         return [NodeInfo(platform.node(), get_versions(), get_fingerprint())]
+
+    def describe_resources(self) -> str | None:
+        """Return one line on the processes and machines that run the workers, or None for this process alone."""
+        return None
 
     @abstractmethod
     def peak_rss_bytes(self) -> int:
@@ -94,6 +102,10 @@ class Engine(BaseEngine):
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
+
+    def write(self, folder: Path) -> list[tuple[range, StoredBlock]]:
+        """Store the states of :meth:`save` in ``folder``, and return where each range of workers is."""
+        return write_blocks(folder, self.save())
 
     @abstractmethod
     def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
@@ -198,6 +210,8 @@ def peak_rss_bytes() -> int:
 
 #: Torch's default thread count, read before simdist changes it: ``OMP_NUM_THREADS`` or the available cores.
 DEFAULT_THREADS = torch.get_num_threads()
+if "OMP_NUM_THREADS" not in os.environ:  # torch does not read a container's quota
+    DEFAULT_THREADS = min(DEFAULT_THREADS, count_cores())
 
 
 def set_threads(threads: int) -> None:

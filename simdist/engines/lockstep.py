@@ -20,7 +20,7 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, 
 from simdist.engines.block_collectives import BlockCollective, LocalGroups
 from simdist.engines.block_memory import BlockMemory
 from simdist.engines.block_sum import BlockSum
-from simdist.engines.checkpoint_state import SavedBlock, StateForm, select_saved_states
+from simdist.engines.checkpoint_state import Archive, SavedBlock, StateForm, select_saved_states
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local, format_request
 from simdist.engines.ipc.base import Exchange, TensorSpec
 from simdist.engines.ipc.desync_check import END_OF_STEP, WaveHeader
@@ -268,7 +268,7 @@ class LockstepBlock:
         """
         return SavedBlock(workers, self._form, [to_plain(state) for state in self.states]).to_bytes()
 
-    def restore(self, blocks: Sequence[bytes], workers: range, step: int) -> None:
+    def restore(self, blocks: Sequence[Archive], workers: range, step: int) -> None:
         """Restore saved states. Call :meth:`start` first, because the initial states serve as templates.
 
         Args:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import model_validator
 
@@ -17,8 +17,8 @@ class EngineSettings(Settings):
     Attributes:
         name: The engine: ``inline`` (one coroutine per worker, in this process), ``stacked`` (all workers vectorized
             along leading tensor dimensions, in this process) or ``ray`` (Ray actors that each host a block of workers).
-        actors: Number of Ray actors. Defaults to one per core or GPU, or fewer if stacked blocks would not fit the
-            mesh. It never exceeds the number of workers.
+        actors: Number of Ray actors. Defaults to one per GPU, or per ``threads`` CPUs, of the cluster or of this
+            machine, or fewer if stacked blocks would not fit the mesh. It never exceeds the number of workers.
         workers_per_actor: Workers per Ray actor, as an alternative to ``actors``. The last actor may have fewer.
         block: The engine that each Ray actor uses for its block of workers: ``inline`` or ``stacked``.
         device: The device on which the workers' tensors are stored and computed. The driver of a Ray run needs no GPU.
@@ -30,6 +30,9 @@ class EngineSettings(Settings):
             means 3.
         ports: TCP port range for connections between Ray actors, such as ``20000-20099``, for clusters with firewalls
             between nodes. Defaults to any free ports.
+        transport: How Ray actors in lockstep exchange tensors: over simdist's own ``sockets``, or with ``gloo`` or
+            ``nccl``, which needs a GPU for each actor. Defaults to ``gloo`` between machines, but to ``sockets`` with
+            ``ports`` or under Ray's token authentication, since gloo supports neither.
         other_arithmetic: Whether to ``warn`` or ``refuse`` when a run mixes processor types or torch builds, across
             cluster nodes or on resume. Such a run is not bitwise reproducible on a single machine.
         chunk: Number of workers whose gradients a stacked engine computes at a time. Chosen automatically by default.
@@ -46,15 +49,25 @@ class EngineSettings(Settings):
     threads: PositiveInt | None = None
     retries: NonNegativeInt | None = None
     ports: str | None = None
+    transport: Literal["sockets", "gloo", "nccl"] | None = None
     other_arithmetic: Literal["warn", "refuse"] = "warn"
     chunk: PositiveInt | None = None
     lockstep: bool | None = None
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"transport"})
 
     @model_validator(mode="after")
     def _reject_inapplicable_keys(self) -> EngineSettings:
         THREAD_LIMIT.check(self.threads or 1, "threads")
         if self.ports is not None:
             parse_port_range(self.ports)
+        if self.ports is not None and self.transport not in (None, "sockets"):
+            raise ValueError(
+                f"got ports {self.ports!r} with transport {self.transport!r}, which chooses its own ports; "
+                "expected transport 'sockets', or no ports"
+            )
+        if self.transport == "nccl" and self.device != "cuda":
+            raise ValueError(f"got transport 'nccl' with device {self.device!r}; expected device 'cuda', or 'gloo'")
         if self.chunk is not None and not self.stacked:
             raise ValueError(
                 f"got chunk {self.chunk} with engine {self.name!r}, whose workers are not stacked; "
@@ -62,7 +75,7 @@ class EngineSettings(Settings):
             )
         if self.name == "ray":
             return self
-        for key in ("actors", "workers_per_actor", "retries", "ports"):
+        for key in ("actors", "workers_per_actor", "retries", "ports", "transport"):
             if (value := getattr(self, key)) is not None:
                 raise ValueError(f"got {key} {value} with engine {self.name!r}; expected it only with name 'ray'")
         if self.block != "inline":

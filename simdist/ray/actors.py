@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,10 +18,11 @@ from simdist.engines.ipc.rendezvous import (
     reject_shared_addresses,
 )
 from simdist.errors import InputError, ProgramError, RunError, SimdistError, WorkersLost
+from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
 from simdist.machine.terminal import print_notice
-from simdist.ray.cluster import connect, disconnect, first_line, normalize_address
+from simdist.ray.cluster import connect, disconnect, first_line, has_user_connection, normalize_address
 from simdist.ray.failures import (
     describe_loss,
     find_root_cause,
@@ -29,6 +31,7 @@ from simdist.ray.failures import (
     is_lost_error,
     make_runtime_env_error,
 )
+from simdist.ray.memory_check import Capacity, check_capacities, list_capacities
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import ActorPlacement, count_colocated_blocks, warn_if_crowded
 from simdist.user_frames import describe_error, is_from_user_code
@@ -81,6 +84,14 @@ class Actor:
     def peak_rss_bytes(self) -> int:
         """Return this process's peak resident memory in bytes."""
         return peak_rss_bytes()
+
+    def list_capacities(self) -> list[Capacity]:
+        """Return the memory of this node and, if this actor has one, of its GPU."""
+        return list_capacities()
+
+    def is_authenticated(self) -> bool:
+        """Return whether this node's Ray requires a token."""
+        return os.environ.get("RAY_AUTH_MODE", "disabled").lower() != "disabled"
 
     def node(self) -> tuple[str, str]:
         """Return this node's Ray ID and IP address, which the driver uses to decide how actors connect."""
@@ -146,7 +157,7 @@ class ActorGroup:
             WorkersLost: if an actor or its node is lost during startup.
         """
         self._started_ray = connect(self._address, len(self.blocks))
-        if self._address is None:
+        if self._address is None and not has_user_connection():
             warn_if_crowded(len(self.blocks), self._threads)
         import ray
 
@@ -172,6 +183,37 @@ class ActorGroup:
     def describe_nodes(self) -> list[NodeInfo]:
         """Return each actor's node name, package versions, processor and torch build."""
         return self.call("described")
+
+    def describe(self) -> str:
+        """Return the number of actors and the resources that they use."""
+        count = len(self.blocks)
+        return f"{count} Ray actor{'s' * (count > 1)} (engine.actors) on {self._places.describe()}"
+
+    def check_memory(self, needs: Sequence[MemoryNeed]) -> None:
+        """Raise InputError if a node or GPU cannot hold its actors, given the need of each."""
+        if any(map(any, needs)):
+            check_capacities(needs, self.call("list_capacities"))
+
+    def select_transport(self, requested: str | None, ports: str | None) -> str:
+        """Return how the actors exchange tensors (see ``engine.transport``).
+
+        Raises:
+            InputError: if NCCL is requested for actors that share a GPU.
+        """
+        if requested == "nccl" and self._places.shares_gpus:
+            raise InputError(
+                f"engine.transport: got 'nccl' for {len(self.blocks)} actors that share their GPUs; expected a GPU for "
+                "each: lower engine.actors, or use 'gloo'"
+            )
+        if requested == "sockets" or (requested is None and ports is not None):
+            return "sockets"
+        is_one_machine = len({address for _, address in self.call("node")}) == 1
+        is_authenticated = any(self.call("is_authenticated"))
+        if requested is None:
+            return "sockets" if is_one_machine or is_authenticated else "gloo"
+        if is_authenticated and not is_one_machine:
+            print_notice(f"warning: engine.transport: {requested} does not authenticate its peers, unlike this cluster")
+        return requested
 
     def open_listeners(self, ports: str | None) -> list[PeerEndpoint]:
         """Make each actor listen for the others on a port in ``ports``, and return the endpoints; none for one actor.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
@@ -11,8 +12,10 @@ from typing import Any
 import torch
 
 from simdist.errors import InputError
+from simdist.machine.limits import count_cores
 from simdist.ray.address import find_head
 from simdist.ray.embedded import (
+    EMBEDDED_RESOURCE,
     bind_to_loopback,
     preload_workers,
     preserve_sigterm_handler,
@@ -27,14 +30,6 @@ from simdist.ray.runtime_env import build_runtime_env, upload_full_package
 _hidden_reports = ExitStack()
 
 
-def count_cores() -> int:
-    """Return the number of CPU cores available to this process."""
-    try:
-        return len(os.sched_getaffinity(0))
-    except AttributeError:  # not available on macOS
-        return os.cpu_count() or 1
-
-
 def default_actors(device: str) -> int:
     """Return the default number of actors: one per GPU for ``cuda``, otherwise one per CPU core."""
     return max(1, torch.cuda.device_count()) if device == "cuda" else count_cores()
@@ -43,6 +38,12 @@ def default_actors(device: str) -> int:
 def normalize_address(address: str | None) -> str | None:
     """Return the cluster address, mapping Ray's ``local`` to None, which starts a private local Ray instance."""
     return None if address == "local" else address
+
+
+def has_user_connection() -> bool:
+    """Return whether this process is connected to a Ray that simdist did not start, whose nodes may be anywhere."""
+    ray = sys.modules.get("ray")
+    return ray is not None and ray.is_initialized() and EMBEDDED_RESOURCE not in ray.cluster_resources()
 
 
 def connect(address: str | None, actors: int) -> bool:

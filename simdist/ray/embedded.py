@@ -41,6 +41,9 @@ _CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
 #: Prefixes of the environment variables that affect the fork server's imports.
 _IMPORT_VARIABLES = ("PYTHON", "LD_", "OMP_", "MKL_", "OPENBLAS_", "ATEN_", "TORCH_", "PYTORCH_")
 
+#: A resource that only an embedded Ray has, by which its tasks recognize it too.
+EMBEDDED_RESOURCE = "simdist_embedded"
+
 #: Seconds that each of Ray's processes gets to stop its children and exit before it is killed.
 _EXIT_SECONDS = 2
 
@@ -117,7 +120,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     running = _running[os.getpid()]
     if running.instance is not None and running.instance.is_reusable(cpus):
         try:
-            with preserve_sigterm_handler(), bind_to_loopback():
+            with preserve_sigterm_handler(), bind_to_loopback(), _ignore_uv():
                 ray.init(running.instance.address, **quiet)
         except BaseException:
             stop_instance()
@@ -134,10 +137,18 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
             bind_to_loopback(),
             disable_api_server(),
             skip_monitoring(),
+            _ignore_uv(),
             _manage_processes(started, running.server.arguments if running.server else []),
         ):
             # Without "local", Ray would attach to any cluster that is running on this machine.
-            ray.init("local", num_cpus=cpus, include_dashboard=False, _temp_dir=str(folder / "ray"), **quiet)
+            ray.init(
+                "local",
+                num_cpus=cpus,
+                resources={EMBEDDED_RESOURCE: 1},
+                include_dashboard=False,
+                _temp_dir=str(folder / "ray"),
+                **quiet,
+            )
         address = ray.get_runtime_context().gcs_address
         running.instance = _Instance(address, cpus, _get_inherited_state(), started, stack.pop_all())
 
@@ -183,6 +194,11 @@ def _get_inherited_state() -> object:
     """
     folder = os.stat(os.curdir)
     return dict(os.environ), folder.st_dev, folder.st_ino, threading.current_thread()
+
+
+def _ignore_uv() -> AbstractContextManager[bool]:
+    """Keep Ray from uploading the working directory and installing it for the workers, as it does under ``uv run``."""
+    return patch_private("ray._private.ray_constants", "RAY_ENABLE_UV_RUN_RUNTIME_ENV", lambda _: False)
 
 
 def _socket_tempdir() -> AbstractContextManager[Path]:

@@ -1,11 +1,8 @@
 """Ray engine for synchronous training, in which each actor hosts a contiguous range of simulated workers.
 
-The actors step their workers themselves and exchange tensors directly (see ``socket_transport.py``); the driver
+The actors step their workers themselves and exchange tensors directly (see :mod:`simdist.engines.ipc`); the driver
 receives one result per step. Actors use one thread by default, and sums follow a fixed pairwise tree over all workers,
 so results are bitwise identical to those of the single-process ``inline`` engine for any number of actors.
-
-Actors do not use gloo, because its ports cannot be chosen for a firewall, and a blocked connection hangs until the
-process group's timeout.
 """
 
 from __future__ import annotations
@@ -13,12 +10,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from pathlib import Path
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.checkpoint_state import Archive, SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
 from simdist.engines.engine import BaseEngine, Engine, StepGate, peak_rss_bytes, set_threads
@@ -26,12 +24,16 @@ from simdist.engines.inline import inline_worker
 from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
+from simdist.engines.ipc.torch_transport import Backend, TorchExchange
 from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist.files.block_files import StoredBlock
+from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape, Worker
 from simdist.program.program import Program
-from simdist.ray.actors import Actor, ActorGroup, return_failures
+from simdist.ray.actors import ActorGroup, return_failures
+from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 
 #: Number of steps submitted to the actors ahead of the step whose result the driver is waiting for.
 STEPS_AHEAD = 2
@@ -49,10 +51,11 @@ class StackingMode:
     chunk: int | None = None
 
 
-class BlockActor(Actor):
+class BlockActor(CheckpointActor):
     """Ray actor that runs a range of workers, returning user-facing errors as :class:`WorkerFailure` values."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int, stacking: StackingMode) -> None:
+        super().__init__()
         self.blocks = blocks
         self.stacking = stacking
         self.me = me
@@ -69,11 +72,14 @@ class BlockActor(Actor):
         make_hold: Callable[[], PacingCallback] | None,
         doors: Sequence[PeerEndpoint],
         secret: bytes,
+        transport: Literal["sockets"] | Backend = "sockets",
     ) -> None:
         """Connect to the other actors at the endpoints ``doors``, and create this actor's workers."""
         # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
         # self to outlive an error; otherwise peers would report a disconnect before the driver sees the cause.
         self.exchange = self._join(doors, secret)
+        if transport != "sockets" and isinstance(self.exchange, SocketExchange):
+            self.exchange = TorchExchange(self.exchange, transport, [door.host for door in doors])
         program = make_program()
         workers, resolver = self._workers(make_wiring(), seed)
         self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)
@@ -109,16 +115,9 @@ class BlockActor(Actor):
         return self.block.save(self.blocks[self.me])
 
     @return_failures
-    def restore(self, blocks: Sequence[Any], step: int) -> None:
-        """Restore this actor's workers from a checkpoint.
-
-        Args:
-            blocks: object references to the checkpoint parts that contain this actor's workers.
-            step: the step after which the checkpoint was saved.
-        """
-        import ray
-
-        self.block.restore(ray.get(list(blocks)), self.blocks[self.me], step)
+    def restore(self, blocks: Sequence[Archive], step: int) -> None:
+        """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them, after ``step``."""
+        self.block.restore(blocks, self.blocks[self.me], step)
 
     @return_failures
     def parameters(self) -> dict[str, Tensor] | None:
@@ -140,6 +139,9 @@ class ActorEngine(BaseEngine):
     def nodes(self) -> list[NodeInfo]:
         return self._group.describe_nodes()
 
+    def describe_resources(self) -> str:
+        return self._group.describe()
+
     def peak_rss_bytes(self) -> int:
         peaks: list[int] = self._group.call("peak_rss_bytes")
         return sum(peaks) + peak_rss_bytes()
@@ -157,6 +159,8 @@ class RayEngine(ActorEngine, Engine):
         make_hold: builds each actor's callback that sleeps to slow the run to simulated time, if requested.
         blocks, device, threads, address, squeeze: see :class:`simdist.ray.actors.ActorGroup`.
         ports: port range for connections between actors (see :func:`simdist.engines.ipc.rendezvous.parse_port_range`).
+        transport: the setting ``engine.transport``.
+        needs: the memory that each actor needs, if known.
     """
 
     def __init__(
@@ -174,6 +178,8 @@ class RayEngine(ActorEngine, Engine):
         address: str | None = None,
         squeeze: bool = False,
         ports: str | None = None,
+        transport: str | None = None,
+        needs: Sequence[MemoryNeed] = (),
     ) -> None:
         if stacking.stacked:
             for block in blocks:
@@ -183,11 +189,19 @@ class RayEngine(ActorEngine, Engine):
         self._actor_args = (list(blocks), mesh, threads, stacking)
         self._start_args = (make_program, make_wiring, seed, make_hold)
         self._ports = ports
+        self._transport = transport
+        self._needs = needs
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
+        self._group.check_memory(self._needs)
+        self._transport = self._group.select_transport(self._transport, self._ports)
         doors = self._group.open_listeners(self._ports)
-        self._group.call("start", *self._start_args, doors, os.urandom(SECRET_BYTES))
+        self._group.call("start", *self._start_args, doors, os.urandom(SECRET_BYTES), self._transport)
+
+    def describe_resources(self) -> str:
+        transport = f", connected by {self._transport}" if len(self._group.blocks) > 1 else ""
+        return super().describe_resources() + transport
 
     def steps(self, first: int, last: int, may_begin: StepGate = lambda step: True) -> Iterator[StepOutcome]:
         ahead: list[list[Any]] = []
@@ -205,18 +219,11 @@ class RayEngine(ActorEngine, Engine):
         for index, workers in enumerate(self._group.blocks):
             yield SerializedBlock(workers, self._group.call_one(index, "save"))
 
-    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
-        import ray
+    def write(self, folder: Path) -> list[tuple[range, StoredBlock]]:
+        return write_states(self._group, folder)
 
-        by_actor: dict[int, list[Any]] = {index: [] for index in range(len(self._group.blocks))}
-        for saved, data in parts:
-            reference = ray.put(data)
-            for index, block in enumerate(self._group.blocks):
-                if block.start < saved.stop and saved.start < block.stop:
-                    by_actor[index].append(reference)
-        self._group.wait_for(
-            [self._group.submit_one(i, "restore", references, step) for i, references in by_actor.items()]
-        )
+    def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
+        restore_states(self._group, parts, step)
 
     @property
     def intact_after(self) -> int | None:

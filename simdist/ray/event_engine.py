@@ -9,20 +9,24 @@ from __future__ import annotations
 import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.checkpoint_state import Archive, SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import set_threads
 from simdist.engines.event.block import Delivery, ProgramSpec, WorkerOutput, make_event_block
 from simdist.engines.event.checkpoint_state import PayloadRefs
 from simdist.engines.event.engine import EventEngine
+from simdist.files.block_files import StoredBlock
+from simdist.machine.limits import MemoryNeed
 from simdist.machine.out_of_memory import format_memory_advice
 from simdist.program import MeshShape
-from simdist.ray.actors import Actor, ActorGroup, return_failures
+from simdist.ray.actors import ActorGroup, return_failures
+from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 from simdist.ray.engine import ActorEngine, compact_params
 
 #: Largest serialized payload that passes through the driver. The object store costs milliseconds per object, which is
@@ -45,10 +49,11 @@ def unpack_parcel(parcel: Any) -> Any:
     return pickle.loads(parcel if isinstance(parcel, bytes) else ray.get(parcel))
 
 
-class EventActor(Actor):
+class EventActor(CheckpointActor):
     """Ray actor that runs the coroutines of a contiguous range of asynchronous workers."""
 
     def __init__(self, me: int, blocks: Sequence[range], mesh: MeshShape, threads: int) -> None:
+        super().__init__()
         self.mine = blocks[me]
         self.mesh = mesh
         set_threads(threads)
@@ -70,7 +75,7 @@ class EventActor(Actor):
         return self.block.save(parcels)
 
     @return_failures
-    def restore(self, blocks: Sequence[bytes], last: int | None, replay: bool) -> PayloadRefs:
+    def restore(self, blocks: Sequence[Archive], last: int | None, replay: bool) -> PayloadRefs:
         """Restore this actor's workers from the checkpoint parts (``blocks``) that contain them."""
         return self.block.restore(blocks, last, replay)
 
@@ -81,7 +86,7 @@ class EventActor(Actor):
 
 
 class RayEventEngine(ActorEngine, EventEngine):
-    """Engine that distributes asynchronous workers over Ray actors; see :class:`ActorGroup` for the arguments."""
+    """Engine that distributes asynchronous workers over Ray actors; see :class:`RayEngine` for the arguments."""
 
     def __init__(
         self,
@@ -94,14 +99,19 @@ class RayEventEngine(ActorEngine, EventEngine):
         device: str = "cpu",
         threads: int = 1,
         address: str | None = None,
+        squeeze: bool = False,
+        needs: Sequence[MemoryNeed] = (),
     ) -> None:
-        self._group = ActorGroup(blocks, device, address, threads, format_memory_advice(False, None, len(blocks)))
+        memory_advice = format_memory_advice(False, None, len(blocks))
+        self._group = ActorGroup(blocks, device, address, threads, memory_advice, squeeze)
+        self._needs = needs
         self._owner = {worker: actor for actor, block in enumerate(blocks) for worker in block}
         self._actor_args = (list(blocks), mesh, threads)
         self._start_args = (make_script, make_wiring, seed)
 
     def start(self) -> None:
         self._group.start(EventActor, *self._actor_args)
+        self._group.check_memory(self._needs)
         self._group.call("start", *self._start_args)
 
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool = True) -> list[WorkerOutput]:
@@ -114,16 +124,18 @@ class RayEventEngine(ActorEngine, EventEngine):
 
     def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
         for index, workers in enumerate(self._group.blocks):
-            sent = {place: parcel for place, parcel in parcels.items() if place.worker in workers}
-            yield SerializedBlock(workers, self._group.call_one(index, "save", sent))
+            yield SerializedBlock(workers, self._group.call_one(index, "save", _select_parcels(parcels, workers)))
+
+    def write(self, parcels: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
+        return write_states(self._group, folder, lambda workers: [_select_parcels(parcels, workers)])
 
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
-        parcels: dict[Any, Any] = {}
-        for index, workers in enumerate(self._group.blocks):
-            data = [part.data for part in parts if not set(workers).isdisjoint(part.workers)]
-            parcels |= self._group.call_one(index, "restore", data, last, replay)
-        return parcels
+        return {place: x for sent in restore_states(self._group, parts, last, replay) for place, x in sent.items()}
 
     def parameters(self) -> dict[str, Tensor] | None:
         final = next((params for params in self._group.call("parameters") if params is not None), None)
         return None if final is None else {name: torch.as_tensor(x) for name, x in final.items()}
+
+
+def _select_parcels(parcels: PayloadRefs, senders: range) -> PayloadRefs:
+    return {place: parcel for place, parcel in parcels.items() if place.worker in senders}

@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from simdist.errors import InputError
+from simdist.machine.limits import count_cores
 from simdist.machine.terminal import print_notice
 from simdist.ray.autoscaler import GROW_SECONDS, IDLE_SECONDS, ClusterGrowth
-from simdist.ray.cluster import count_cores, default_actors, keep_connected, normalize_address
+from simdist.ray.cluster import default_actors, has_user_connection, keep_connected, normalize_address
 from simdist.ray.failures import RayletAddress
 
 #: Seconds to wait for resources that other jobs hold, and seconds before the wait is announced.
@@ -113,6 +114,22 @@ class ActorPlacement:
         ready: bool = self._group.wait(PATIENCE_SECONDS)
         return ready
 
+    @property
+    def shares_gpus(self) -> bool:
+        """Whether the reservation gives several actors the same GPU."""
+        return self._requested.get("num_gpus", 1) < 1
+
+    def describe(self) -> str:
+        """Return the machines and the share of their CPUs or GPUs that the reservation takes."""
+        import ray
+
+        kind = "GPU" if self._device == "cuda" else "CPU"
+        used = self._actors * (self._requested["num_gpus"] if kind == "GPU" else self._threads)
+        is_local = self._embedded and not has_user_connection()
+        total = count_cores() if is_local and kind == "CPU" else ray.cluster_resources().get(kind, 0)
+        where = "this machine" if is_local else f"{len(set(self.nodes))} of {len(_nodes())} nodes"
+        return f"{where}, with {min(round(used), total):g} of {total:g} {kind}s"
+
     def release(self) -> None:
         """Remove the placement group, which kills any actors still in it."""
         if self._group is None:
@@ -177,12 +194,16 @@ class ActorPlacement:
         return order
 
 
-def count_default_actors(device: str, address: str | None) -> int:
-    """Return the default number of actors: one per GPU of the cluster at ``address``, or this machine's default."""
-    if device != "cuda" or normalize_address(address) is None:
-        return default_actors(device)
+def count_default_actors(device: str, address: str | None, threads: int = 1) -> int:
+    """Return the default number of actors: one per GPU or per ``threads`` CPUs, of the cluster or of this machine."""
+    local = default_actors(device) if device == "cuda" else max(1, count_cores() // threads)
+    if normalize_address(address) is None and not has_user_connection():
+        return local
     with keep_connected(address, 1):
-        return max(1, int(sum(node.get("GPU", 0) for node in _nodes())))
+        if device == "cuda":
+            return max(1, int(sum(node.get("GPU", 0) for node in _nodes())))
+        # An autoscaler adds nodes only on request.
+        return sum(count_actor_slots(node, {"num_cpus": threads}) for node in _nodes()) or local
 
 
 def count_colocated_blocks(blocks: Sequence[range], shards: int) -> int:

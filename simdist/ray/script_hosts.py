@@ -27,7 +27,7 @@ from simdist.launcher.host_process import HostProcess
 from simdist.launcher.protocol import EXIT_SECONDS, HostMessage, Outcome, ScriptSpec
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismatches
 from simdist.ray.actors import Actor, ActorGroup, return_failures
-from simdist.ray.cluster import count_cores
+from simdist.ray.placement import count_default_actors
 from simdist.ray.runtime_env import PortableConfig, format_node_name
 
 #: Seconds for which an actor collects steps and output before it returns them.
@@ -148,9 +148,9 @@ def run_on_ray_hosts(
         WorkersLost: if an actor or its node is lost; from the iterator, after the steps that were recorded.
     """
     # The ranks that a script starts itself are on its own node.
-    blocks = split_into_blocks(
-        spec.workers, engine.actors, engine.workers_per_actor, 1 if spec.spawn else count_cores()
-    )
+    is_fixed = spec.spawn or engine.actors or engine.workers_per_actor
+    default = 1 if is_fixed else count_default_actors("cpu", address, spec.threads)
+    blocks = split_into_blocks(spec.workers, engine.actors, engine.workers_per_actor, default)
     with closing(ActorGroup(blocks, "cpu", address, spec.threads, _MEMORY_ADVICE)) as group:
         group.start(HostActor, blocks)
         group.call("locate_script", spec, PortableConfig.pack(_list_paths(spec)), _hash_script(spec))

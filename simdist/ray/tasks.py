@@ -16,6 +16,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from simdist.ray.failures import describe_loss, is_lost_error, make_runtime_env_
 from simdist.ray.file_transfer import FileChunk, FolderReceiver, iter_folder_chunks, list_transfer_files, write_chunk
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import PATIENCE_SECONDS, gpu_share
+from simdist.ray.shared_folder import is_shared, mark_folder
 
 #: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
@@ -97,7 +99,7 @@ class _RunningCall:
 
 
 def run_folder_jobs(
-    calls: Sequence[FolderJob], into: Path, at_once: int | None, tell: Callable[[str], None], *, here: bool
+    calls: Sequence[FolderJob], into: Path, at_once: int | None, tell: Callable[[str], None], *, here: bool | None
 ) -> Iterator[tuple[str, str]]:
     """Run calls as tasks on the connected Ray, and yield (name, error message) as each one finishes.
 
@@ -105,7 +107,8 @@ def run_folder_jobs(
     their own actors run after the others, as many at a time as the cluster has CPUs for.
 
     Args:
-        here: whether the tasks run on this machine and write to their folders directly.
+        here: whether the tasks run on this machine and write to their folders directly. If None, each task
+            does so if its node sees ``into``.
         at_once: maximum number of concurrent calls; None means as many as fit.
         tell: callback for messages about lost tasks and about waiting for resources.
 
@@ -123,12 +126,14 @@ def run_folder_jobs(
     into = into.absolute()
     queue = deque((call, 0) for call in sorted(calls, key=lambda call: call.actors > 0))
     running: dict[Any, _RunningCall] = {}
+    cleanup = ExitStack()
     try:
+        marker = cleanup.enter_context(mark_folder(into)) if here is None else None
         while queue or running:
             while queue and _can_submit(queue[0][0], [state.call for state in running.values()], at_once):
                 call, losses = queue.popleft()
                 needs = {"num_cpus": 0 if call.actors else call.cpus, "num_gpus": _gpu_share(call, at_once)}
-                stream, state = _submit(call, losses, into / call.name, here, {**options, **needs})
+                stream, state = _submit(call, losses, into / call.name, bool(here), marker, {**options, **needs})
                 running[stream] = state
             ready, _ = ray.wait(list(running), num_returns=1, timeout=PATIENCE_SECONDS if shortage else None)
             if not ready:
@@ -159,10 +164,11 @@ def run_folder_jobs(
         _cancel(list(running))
         for state in running.values():
             state.drop()
+        cleanup.close()
 
 
 def _submit(
-    call: FolderJob, losses: int, folder: Path, here: bool, options: dict[str, Any]
+    call: FolderJob, losses: int, folder: Path, here: bool, marker: Path | None, options: dict[str, Any]
 ) -> tuple[Any, _RunningCall]:
     """Submit a call as a Ray task, and return its streaming result generator and its bookkeeping state."""
     import ray
@@ -171,7 +177,8 @@ def _submit(
         return ray.remote(_run_local).options(**options).remote(call.fill, folder), _RunningCall(call, losses, None)
     state = _RunningCall(call, losses, FolderReceiver(folder), list_transfer_files(folder))
     chunks = [ray.put(piece) for piece in iter_folder_chunks(folder)]
-    return ray.remote(_run_remote).options(**options).remote(call.fill, call.name, chunks, get_versions()), state
+    task = ray.remote(_run_remote).options(**options)
+    return task.remote(call.fill, call.name, chunks, get_versions(), marker), state
 
 
 def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
@@ -181,17 +188,21 @@ def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
 
 
 def _run_remote(
-    fill: Callable[[Path], str], name: str, before: Sequence[Any], driver: Mapping[str, str]
+    fill: Callable[[Path], str], name: str, before: Sequence[Any], driver: Mapping[str, str], marker: Path | None = None
 ) -> Iterator[FileChunk | str]:
     """Run ``fill`` in a temporary folder, then yield the folder's chunks and finally the error message.
 
     Args:
         before: object references to the chunks of the folder's existing contents.
         driver: the driver's package versions; ``fill`` is not run if this node's versions differ.
+        marker: marks the folder on the driver that holds the output folder. If this node sees it, nothing is sent.
     """
     import ray
 
     _enable_cancellation()
+    if marker is not None and is_shared(marker):
+        yield describe_version_mismatch(driver, [describe_node()]) or fill(marker.parent / name)
+        return
     with locked_tempdir() as temp_root:
         folder, written = temp_root / name, set()
         for reference in before:

@@ -30,6 +30,7 @@ class Progress:
     """
 
     def __init__(self, title: str, steps: int, visible: bool, starting: str = LOADING) -> None:
+        self.visible = visible
         # in notebooks, rich can draw live output only through ipywidgets
         self._cell = _CellLine() if visible and Console().is_jupyter else None
         self._bar = Bar(

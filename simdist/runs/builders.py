@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from simdist.compat.programs import adapt_program
-from simdist.engines.checkpoint_state import SavedBlock
+from simdist.engines.checkpoint_state import META, SavedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.determinism import initialize_device, require_determinism
 from simdist.engines.engine import DEFAULT_THREADS, Engine, LocalEngine, set_threads
@@ -38,7 +38,7 @@ from simdist.scenario import Scenario, check_fits, check_machine, torch_dtype
 from simdist.scenario.combinations import check_combinations
 from simdist.scenario.row_shares import assume_row_shares
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
-from simdist.scenario.size_limits import check_size
+from simdist.scenario.size_limits import check_size, estimate_memory
 from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, guard_long_sleeps
@@ -63,7 +63,7 @@ def build_task(scenario: Scenario, *, hosts_workers: bool | None = None) -> Task
     Raises:
         InputError: if the machine, data, mesh or optimizer is incompatible with the scenario.
     """
-    check_size(scenario)
+    check_size(scenario, hosts_workers=hosts_workers)
     task = load_task(scenario, hosts_workers=hosts_workers)
     check_fits(scenario, task.units)
     return task
@@ -224,12 +224,29 @@ def should_stack(scenario: Scenario, checkpoint: Checkpoint | None = None) -> bo
         return False
     if checkpoint is not None and find_custom_methods(scenario):
         # A run continues as it began: earlier releases stacked every class, and a declaration may have been added.
-        return SavedBlock.from_bytes(checkpoint.blocks[0][1]).form == "cohort"
+        return SavedBlock.from_bytes(checkpoint.blocks[0][1], META).form == "cohort"
     return not list_per_worker_methods(scenario)
 
 
+def list_saved_cohorts(scenario: Scenario, checkpoint: Checkpoint | None) -> list[range] | None:
+    """Return the stacked workers of each process in ``checkpoint``, unless the scenario asks for other ones.
+
+    Stacked states resume only in the same groups, whereas the default number of actors depends on the cluster.
+    """
+    if checkpoint is None or scenario.engine.actors or scenario.engine.workers_per_actor:
+        return None
+    mesh = checkpoint.scenario["mesh"]
+    is_same_mesh = (mesh["replicas"], mesh["shards"]) == (scenario.mesh.replicas, scenario.mesh.shards)
+    return [workers for workers, _ in checkpoint.blocks] if is_same_mesh else None
+
+
 def build_engine(
-    scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False, stacked: bool | None = None
+    scenario: Scenario,
+    job: Job,
+    ray_address: str | None = None,
+    squeeze: bool = False,
+    stacked: bool | None = None,
+    blocks: list[range] | None = None,
 ) -> Engine:
     """Return the engine, not yet started, for a scenario whose workers all issue the same operations (lockstep).
 
@@ -237,6 +254,7 @@ def build_engine(
         ray_address: address of a running Ray cluster, for the ``ray`` engine.
         squeeze: whether Ray actors may share CPUs if the cluster has become too small.
         stacked: :func:`should_stack` for the checkpoint to resume from, if there is one.
+        blocks: the workers of each Ray actor; by default, :func:`assign_actor_blocks`.
     """
     stacked = should_stack(scenario) if stacked is None else stacked
     engine = scenario.engine
@@ -246,12 +264,13 @@ def build_engine(
         from simdist.ray.engine import RayEngine, StackingMode
 
         inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
+        blocks = blocks or assign_actor_blocks(scenario, ray_address)
         return RayEngine(
             functools.partial(_program_in_actor, inputs),
             mesh,
             functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
             scenario.seed,
-            assign_actor_blocks(scenario, ray_address),
+            blocks,
             make_hold=functools.partial(_hold_in_actor, replace(inputs, tensors=None)) if is_paced(scenario) else None,
             device=engine.device,
             threads=resolve_num_threads(scenario),
@@ -259,6 +278,8 @@ def build_engine(
             address=ray_address,
             squeeze=squeeze,
             ports=engine.ports,
+            transport=engine.transport,
+            needs=[estimate_memory(scenario, len(block)) for block in blocks],
         )
     hold = _build_pacer(scenario) if is_paced(scenario) else None
     program = build_program(scenario, job)
@@ -272,7 +293,9 @@ def build_engine(
     return local
 
 
-def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = None) -> EventEngine:
+def build_event_engine(
+    scenario: Scenario, job: Job, ray_address: str | None = None, squeeze: bool = False
+) -> EventEngine:
     """Return the engine, not yet started, for a scenario whose workers issue different operations (event-driven)."""
     mesh = scenario.mesh.shape
     wiring = build_wiring(scenario)
@@ -281,15 +304,18 @@ def build_event_engine(scenario: Scenario, job: Job, ray_address: str | None = N
         from simdist.ray.event_engine import RayEventEngine
 
         inputs = DriverInputs.from_scenario(scenario, job.task.data_hash)
+        blocks = assign_actor_blocks(scenario, ray_address)
         return RayEventEngine(
             functools.partial(_script_in_actor, inputs),
             mesh,
             functools.partial(_wiring_in_actor, replace(inputs, tensors=None)),
             scenario.seed,
-            assign_actor_blocks(scenario, ray_address),
+            blocks,
             device=engine.device,
             threads=resolve_num_threads(scenario),
             address=ray_address,
+            squeeze=squeeze,
+            needs=[estimate_memory(scenario, len(block)) for block in blocks],
         )
     if engine.name == "stacked" and engine.threads is None:
         warn_if_cpu_busy(DEFAULT_THREADS)
@@ -303,9 +329,9 @@ def assign_actor_blocks(scenario: Scenario, ray_address: str | None = None) -> l
     from simdist.ray.placement import count_default_actors
 
     engine = scenario.engine
-    # Counting a cluster's GPUs requires a connection, which an explicit number of actors makes unnecessary.
+    # Counting a cluster's resources requires a connection, which an explicit number of actors makes unnecessary.
     address = None if engine.actors or engine.workers_per_actor else ray_address
-    default = count_default_actors(engine.device, address)
+    default = count_default_actors(engine.device, address, resolve_num_threads(scenario))
     if engine.stacked and scenario.lockstep:
         default = count_stackable_blocks(scenario.workers, scenario.mesh.shards, default)
     return split_into_blocks(scenario.workers, engine.actors, engine.workers_per_actor, default)

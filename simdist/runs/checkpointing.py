@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -12,7 +12,7 @@ from simdist.communication.event_log import EventLog
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.compat.checkpoint_states import upgrade_states
 from simdist.compat.resumed_inputs import record_migration, upgrade_saved_scenario
-from simdist.engines.checkpoint_state import SerializedBlock, load_plain_data
+from simdist.engines.checkpoint_state import META, SerializedBlock, load_plain_data
 from simdist.engines.event.step_boundary import is_finished_at, list_completed_steps
 from simdist.errors import InputError, ProgramError, RunError, format_command
 from simdist.registry import hash_loaded_files
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from simdist.engines.engine import BaseEngine, Engine, StepGate
+    from simdist.files.block_files import StoredBlock
     from simdist.results.io.operation_log import Recording
     from simdist.results.io.schemas import MeshChange
     from simdist.runs.session import Session
@@ -66,7 +67,8 @@ class RunRecord(Protocol):
     def is_intact(self) -> bool:
         """Return whether the last recorded step can still be saved after a failure."""
 
-    def save_states(self) -> Iterable[SerializedBlock]: ...
+    def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
+        """Store the workers' states in ``folder``, and return where each range of workers is."""
 
     def finish(self) -> dict[str, Any]:
         """Complete the ledger and the trace, and return further entries of ``summary.json``."""
@@ -96,7 +98,7 @@ class RunCheckpointer:
         self._run = run
         self._code = hash_loaded_files()
         self._checkpoints = CheckpointManager(
-            run, scenario.to_dict(), self._code, scenario.checkpoint.keep, load_plain_data
+            run, scenario.to_dict(), self._code, scenario.checkpoint.keep, lambda block: load_plain_data(block, META)
         )
         self._log = tell
         self._on_saved = saved
@@ -187,11 +189,8 @@ class RunCheckpointer:
         # Skip a time-based checkpoint after the last step, when there is no work left to lose.
         return time.monotonic() >= self._due_at and step < self._scenario.steps
 
-    def save(self, blocks: Iterable[SerializedBlock], record: RunRecord) -> None:
+    def save(self, record: RunRecord) -> None:
         """Write a checkpoint for the last recorded step.
-
-        Args:
-            blocks: the serialized worker states, consumed one at a time.
 
         Raises:
             RunError: if the disk is full, or if ``checkpoint.every`` is set and a worker's state cannot be serialized
@@ -205,7 +204,7 @@ class RunCheckpointer:
         rates = self._scenario.lr_schedule
         stable = 0 if rates.decay_fraction is None else rates.count_steps_before_decay(self._scenario.steps)
         try:
-            self._checkpoints.write(step, record.clock_state, seconds, blocks, recorded, spared=stable)
+            self._checkpoints.write(step, record.clock_state, seconds, record.write_states, recorded, spared=stable)
         except ProgramError as error:
             if self._settings.every is not None:
                 raise ProgramError(f"the state of step {step} {UNSAVED_STATE}: {error}") from error

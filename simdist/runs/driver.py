@@ -12,7 +12,7 @@ from simdist.machine.allocator import retain_freed_memory
 from simdist.machine.limits import machine_memory
 from simdist.machine.signals import allow_signals, is_interrupted, raise_if_interrupted
 from simdist.results.io.operation_log import write_program
-from simdist.runs.builders import should_stack
+from simdist.runs.builders import list_saved_cohorts, should_stack
 from simdist.runs.checkpointing import RunCheckpointer, RunRecord
 from simdist.runs.event.record import EventRecord
 from simdist.runs.final_model import export_final_model
@@ -64,8 +64,11 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
                 session.stacked = should_stack(scenario, checkpoint)
                 if scenario.engine.stacked and scenario.lockstep and not session.stacked:
                     session.log(explain_unstacked(scenario))
+                session.cohorts = list_saved_cohorts(scenario, checkpoint) if session.stacked else None
                 record = (LockstepRecord if scenario.lockstep else EventRecord)(session, ray_address, resources)
                 record.start(checkpoint, saver)
+            if session.is_verbose and (used := record.engine.describe_resources()):
+                session.log(f"{scenario.workers} workers in {used}")
             if checkpoint is not None:
                 session.log(f"resuming after step {record.step} from {checkpoint.folder.name}")
             recorder.record_code_changes(record.step, saver.changed_files)
@@ -109,7 +112,7 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
 
     def save() -> None:
         if 0 < record.step != saver.step and session.scenario.schedule.resumable:
-            saver.save(record.save_states(), record)
+            saver.save(record)
 
     try:
         while not session.stopped and record.advance(may_begin):

@@ -10,7 +10,7 @@ import torch
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS
 from simdist.compat.checkpoint_states import upgrade_states
-from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock
+from simdist.engines.checkpoint_state import META, SavedBlock, SerializedBlock
 from simdist.engines.cohort.stacked_block import block_submesh
 from simdist.engines.engine import Engine, LocalEngine
 from simdist.errors import InputError
@@ -38,7 +38,7 @@ def upgrade_on_saved_mesh(checkpoint: Checkpoint, scenario: Scenario, job: Job) 
     if checkpoint.format not in OLD_FORMATS:
         return checkpoint, []
     old = _build_saved_job(checkpoint, job)
-    stacked = SavedBlock.from_bytes(checkpoint.blocks[0][1]).form == "cohort"
+    stacked = SavedBlock.from_bytes(checkpoint.blocks[0][1], META).form == "cohort"
     build = LocalEngine.stacked if stacked else LocalEngine.inline
     with build(build_program(scenario, old), old.mesh, build_wiring(scenario), scenario.seed) as engine:
         parts, notes = upgrade_states(checkpoint, engine, old)

@@ -118,6 +118,7 @@ def execute_run(
         session.publish = partial(publish, recorder.folder)
         session.display_name = shown
         session.hooks = hooks
+        session.is_verbose = isinstance(session.progress, Progress) and session.progress.visible
         for note in job.notes:
             session.log(note)
         if ray_address is not None and scenario.engine.name != "ray":

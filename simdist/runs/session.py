@@ -74,6 +74,10 @@ class Session:
         self.is_complete = False
         #: Whether lockstep workers share stacked tensors, once the checkpoint to resume from is known.
         self.stacked: bool | None = None
+        #: The workers that each Ray actor must stack to resume from that checkpoint, if it prescribes them.
+        self.cohorts: list[range] | None = None
+        #: Whether the user watches this run, rather than a sweep of many or none.
+        self.is_verbose = False
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
         self._clear()

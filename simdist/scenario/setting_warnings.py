@@ -150,6 +150,7 @@ def _note_prerequisites(scenario: Scenario) -> Iterator[str]:
     }
     if scenario.accumulate_sync == "shards" and mesh.shards == 1:
         conditions["accumulate_sync"] = (True, "mesh.shards is 1")
+    conditions["engine.transport"] = (not scenario.lockstep, "workers that are not in lockstep communicate through Ray")
     if mesh.sharding != "full":
         conditions["mesh.reshard_after_forward"] = (True, f"mesh.sharding is {mesh.sharding}")
     for key, (idle, reason) in conditions.items():

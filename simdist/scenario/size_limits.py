@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import torch
+
 from simdist.errors import InputError
-from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_STEP_LIMIT, TENSOR_LIMIT, check_memory
+from simdist.machine.limits import MICRO_BATCH_LIMIT, PLANNED_STEP_LIMIT, TENSOR_LIMIT, MemoryNeed, check_memory
 from simdist.scenario.scenario import Scenario
+from simdist.units import format_size
 
 #: Lower bound on the bytes that each step keeps in memory: one row of ``steps.parquet`` as Python objects.
 _BYTES_PER_STEP = 1000
 
 
-def check_size(scenario: Scenario, *, planned: bool = False) -> None:
+def check_size(scenario: Scenario, *, planned: bool = False, hosts_workers: bool | None = None) -> None:
     """Check a scenario's sizes against the supported limits and this machine's memory.
-
-    The memory estimate is a lower bound: the parameters, one gradient (one per replica with the ``inline`` engine), and
-    one worker's activations. User-defined models have no size estimate.
 
     Args:
         planned: whether the scenario is only estimated (``simdist plan``), so that nothing is allocated or trained.
+        hosts_workers: whether workers will train in this process; by default, true unless the engine is ``ray``.
 
     Raises:
         InputError: if a limit is exceeded. The message gives the key, the value and the limit.
@@ -53,12 +54,30 @@ def check_size(scenario: Scenario, *, planned: bool = False) -> None:
         f"steps {scenario.steps:,}, each of which keeps a record in memory",
         "fewer steps",
     )
-    mesh, engine = scenario.mesh, scenario.engine
-    elements = size.parameters  # Parameters are initialized on this machine, whatever the device.
-    if engine.device == "cpu":
-        elements += size.parameters * (mesh.replicas if engine.name == "inline" else 1) + size.batch
-    check_memory(
-        elements * scenario.torch_dtype.itemsize,
-        f"workload {scenario.workload.name!r} of {size.parameters:,} parameters with {mesh.replicas} replicas",
-        "a smaller model or batch, fewer replicas, or `simdist plan`, which needs only shapes",
-    )
+    need = MemoryNeed(size.parameters * scenario.torch_dtype.itemsize)
+    # The actors of the ``ray`` engine are checked together, once they have their nodes.
+    if scenario.engine.name != "ray" and hosts_workers is not False:
+        need = estimate_memory(scenario, scenario.workers)
+    replicas = scenario.mesh.replicas
+    what = f"workload {scenario.workload.name!r} of {size.parameters:,} parameters with {replicas} replicas"
+    instead = "a smaller model or batch, fewer replicas, or `simdist plan`, which needs only shapes"
+    check_memory(need.host, what, instead)
+    if need.gpu and torch.cuda.is_available() and need.gpu > (has := torch.cuda.get_device_properties().total_memory):
+        raise InputError(
+            f"got {what}: this needs at least {format_size(need.gpu)} on the GPU, which has {format_size(has)}; "
+            f"expected {instead}"
+        )
+
+
+def estimate_memory(scenario: Scenario, workers: int) -> MemoryNeed:
+    """Return lower bounds on the memory of a process that trains this many of the scenario's workers.
+
+    They count the initial parameters, one further copy per whole replica (one in all if workers are stacked), and one
+    worker's activations. User-defined models have no size estimate.
+    """
+    size = scenario.workload.size()
+    itemsize = scenario.torch_dtype.itemsize
+    copies = 1 if scenario.engine.stacked else max(1, workers * scenario.mesh.replicas // scenario.workers)
+    initial = size.parameters * itemsize  # Parameters are initialized on the host, whatever the device.
+    training = (size.parameters * copies + size.batch) * itemsize
+    return MemoryNeed(initial + training) if scenario.engine.device == "cpu" else MemoryNeed(initial, training)

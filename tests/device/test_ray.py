@@ -4,6 +4,7 @@ import time
 from functools import partial
 
 import pytest
+import torch
 
 from simdist.ray.tasks import FolderJob, run_folder_jobs
 from tests.device import user_code
@@ -61,6 +62,15 @@ def test_ray_equals_inline_and_resumes_exactly(on_device, on_driver, tmp_path, n
     inline = on_device(train, CASES[name])
     assert on_driver(train, CASES[name], tmp_path / "run", **ON_RAY) == inline
     assert on_driver(resume, tmp_path / "run") == inline
+
+
+@pytest.mark.exhaustive(keep=["gloo"])
+@pytest.mark.parametrize("transport", ["gloo", "nccl"])
+def test_torch_transports_equal_inline(on_device, on_driver, uses_stand_in, transport):
+    if transport == "nccl" and (uses_stand_in or torch.cuda.device_count() < 2):
+        pytest.skip("NCCL needs two real GPUs")
+    changes = METHODS["optimizer orth_dion"]
+    assert on_driver(train, changes, **ON_RAY, transport=transport) == on_device(train, changes)
 
 
 def wait_for_others(count, folder):

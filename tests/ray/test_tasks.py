@@ -70,8 +70,8 @@ def test_tasks_inherit_the_drivers_niceness() -> None:
     assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 
 
-@pytest.mark.parametrize("here", [True, False], ids=["here", "there"])
-def test_folders_arrive_whole_and_earlier_attempts_resume(here: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("here", [True, False, None], ids=["here", "there", "checked"])
+def test_folders_arrive_whole_and_earlier_attempts_resume(here: bool | None, tmp_path: Path) -> None:
     big = os.urandom(2 * ray_travel.CHUNK_BYTES + 5)
     calls = [
         FolderJob("a", functools.partial(fill, {"one": b"1", "deep/down/two": b"", "big": big}, "")),

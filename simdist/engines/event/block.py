@@ -17,6 +17,7 @@ from torch import Tensor
 
 from simdist.communication.descriptors import WaveOps
 from simdist.communication.event_log import StepMetrics
+from simdist.engines.checkpoint_state import Archive
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
 from simdist.engines.event.checkpoint_state import EncodedMessage, PayloadRefs, SavedEventBlock
 from simdist.engines.event.gradient_batches import GradientBatcher
@@ -232,7 +233,7 @@ class EventBlock:
         in_flight = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._runners}
         return SavedEventBlock(workers, in_flight).to_bytes()
 
-    def restore(self, blocks: Sequence[bytes], last: int | None = None, replay: bool = True) -> PayloadRefs:
+    def restore(self, blocks: Sequence[Archive], last: int | None = None, replay: bool = True) -> PayloadRefs:
         """Restore this process's workers from checkpoint data and return references to their undelivered payloads.
 
         See :meth:`EventEngine.restore` for ``last`` and ``replay``.

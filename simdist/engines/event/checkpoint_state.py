@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs import Payload
-from simdist.engines.checkpoint_state import load_plain_data, move_cpu_checkpoint
+from simdist.engines.checkpoint_state import Archive, load_plain_data, move_cpu_checkpoint
 from simdist.errors import InputError, ProgramError
 from simdist.program.requests import Message
 from simdist.program.state_serialization import CPU, PlainData
@@ -84,7 +84,7 @@ class SavedEventBlock:
         return file.getvalue()
 
     @classmethod
-    def from_bytes(cls, data: bytes, device: torch.device = CPU) -> SavedEventBlock:
+    def from_bytes(cls, data: Archive, device: torch.device = CPU) -> SavedEventBlock:
         """Load the workers and messages that :meth:`to_bytes` serialized, for a run on ``device``.
 
         Raises:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
 from torch import Tensor
 
@@ -13,6 +14,7 @@ from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import BaseEngine, peak_rss_bytes
 from simdist.engines.event.block import Delivery, EventBlock, ProgramSpec, WorkerOutput, make_event_block
 from simdist.engines.event.checkpoint_state import PayloadRefs
+from simdist.files.block_files import StoredBlock, write_blocks
 from simdist.program import MeshShape
 
 
@@ -33,6 +35,10 @@ class EventEngine(BaseEngine):
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
+
+    def write(self, parcels: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
+        """Store the states of :meth:`save` in ``folder``, and return where each range of workers is."""
+        return write_blocks(folder, self.save(parcels))
 
     @abstractmethod
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:

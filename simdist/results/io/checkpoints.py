@@ -3,6 +3,7 @@
 ========================= ==============================================================================
 ``manifest.json``         format version, step, scenario, clock state, and the size and sha256 of each file
 ``block-0.pt``, ...       worker state per block (:mod:`simdist.engines.checkpoint_state`); opaque here
+``part-SHA256.bin``, ...  the large tensors of all blocks, each once (:mod:`simdist.files.block_files`)
 ``steps.parquet``         the rows so far
 ``diagnostics.parquet``   the rows so far
 ``program.json``          the recorded operations, from which ledger, times and trace are rebuilt
@@ -15,27 +16,28 @@ checkpoint from another run or in an unknown format is an error, because restart
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
 from simdist.errors import InputError
+from simdist.files.block_files import BLOCK_FILE, FileDigest, StoredBlock, digest_file
 from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
 from simdist.results.io.operation_log import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
 from simdist.url_redaction import redact_data
 
 #: current format version; :mod:`simdist.compat` migrates older ones
-FORMAT = 4
+FORMAT = 5
+#: Format 4 differs only in having no parts.
+_READABLE_FORMATS = (*OLD_FORMATS, 4, FORMAT)
 FOLDER = "checkpoints"
 _MANIFEST = "manifest.json"
-_BLOCK = "block-{}.pt"
 
 
 class CorruptCheckpointError(InputError):
@@ -66,7 +68,7 @@ class Checkpoint:
         code: path -> sha256 of each user source file that the run executed.
         clock: state of the simulated clock.
         wall_seconds: the run's wall-clock time so far.
-        blocks: (range of workers, their serialized state) for each ``block-N.pt`` file.
+        blocks: (range of workers, their serialized state) for each block. Stored ones are read on demand.
         format: the format version in which the checkpoint was written.
     """
 
@@ -76,7 +78,7 @@ class Checkpoint:
     code: dict[str, str]
     clock: dict[str, Any]
     wall_seconds: float
-    blocks: list[tuple[range, bytes]]
+    blocks: Sequence[tuple[range, bytes | StoredBlock]]
     recorded: RunHistory
     format: int = FORMAT
 
@@ -97,8 +99,7 @@ class CheckpointManager:
         scenario: the run's current scenario, as plain data.
         code: path -> sha256 of each user source file that the run executes.
         keep: the number of most recent checkpoints to keep.
-        readable: callback that validates the bytes of a worker state file and raises InputError if they cannot be
-            loaded.
+        readable: callback that raises InputError if a block cannot be loaded.
 
     Raises:
         InputError: if the checkpoint folder is a symlink.
@@ -110,7 +111,7 @@ class CheckpointManager:
         scenario: dict[str, Any],
         code: dict[str, str],
         keep: int,
-        readable: Callable[[bytes], object] = lambda data: None,
+        readable: Callable[[StoredBlock], object] = lambda data: None,
     ) -> None:
         self.folder = run / FOLDER
         if self.folder.is_symlink():
@@ -128,15 +129,14 @@ class CheckpointManager:
         step: int,
         clock: dict[str, Any],
         wall_seconds: float,
-        blocks: Iterable[tuple[range, bytes]],
+        write_states: Callable[[Path], Sequence[tuple[range, StoredBlock]]],
         recorded: RunHistory,
         spared: int = 0,
     ) -> None:
         """Write a checkpoint; keep only the ``keep`` newest, and delete later ones left by an abandoned attempt.
 
         Args:
-            blocks: the serialized state of each range of workers; consumed one at a time, so that only one needs to be
-                in memory.
+            write_states: stores the workers' states in the given folder, and returns where each range of workers is.
             spared: also keep the newest checkpoint up to this step.
 
         Raises:
@@ -147,14 +147,14 @@ class CheckpointManager:
             remove_path(stale)
         target = self.folder / f"step-{step:08d}"
         with atomic_folder(target) as draft:
-            workers = []
-            for number, (block, data) in enumerate(blocks):
-                write_whole(draft / _BLOCK.format(number), data)
-                workers.append([block.start, block.stop])
             write_steps(draft / "steps.parquet", recorded.steps)
             write_diagnostics(draft / "diagnostics.parquet", recorded.diagnostics)
             write_program(draft / "program.json", recorded.program)
-            files = {path.name: _size_and_sha256(path) for path in sorted(draft.iterdir())}
+            files = {path.name: digest_file(path) for path in sorted(draft.iterdir())}
+            for name in files:
+                sync(draft / name)
+            blocks = write_states(draft)
+            files |= {name: digest for _, block in blocks for name, digest in block.files.items()}
             manifest = {
                 "format": FORMAT,
                 "step": step,
@@ -162,12 +162,11 @@ class CheckpointManager:
                 "code": self._code,
                 "clock": clock,
                 "wall_seconds": wall_seconds,
-                "workers": workers,
+                "workers": [[workers.start, workers.stop] for workers, _ in blocks],
+                "parts": [block.parts for _, block in blocks],
                 "files": files,
             }
             write_whole(draft / _MANIFEST, (json.dumps(manifest, indent=1) + "\n").encode())
-            for name in files:
-                sync(draft / name)
             sync(draft)
         sync(self.folder)
         folders = self._list_folders()
@@ -213,14 +212,11 @@ class CheckpointManager:
         manifest = _read_manifest(folder)
         for name, (size, digest) in manifest["files"].items():
             path = folder / name
-            got = _size_and_sha256(path) if path.is_file() else None
-            if got != [size, digest]:
+            got = digest_file(path) if path.is_file() else None
+            if got != (size, digest):
                 problem = "is missing" if got is None else f"has {got[0]} bytes and a different hash"
                 raise CorruptCheckpointError(f"it is corrupt: {name} {problem}; expected {size} bytes")
-        blocks = [
-            (range(first, end), (folder / _BLOCK.format(number)).read_bytes())
-            for number, (first, end) in enumerate(manifest["workers"])
-        ]
+        blocks = _list_blocks(folder, manifest)
         try:
             recorded = RunHistory(
                 read_rows(folder / "steps.parquet"),
@@ -247,7 +243,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
         raise CorruptCheckpointError(f"it is corrupt: {_MANIFEST} is missing")
     try:
         manifest: Any = json.loads(path.read_text(encoding="utf-8"))
-        if (format := manifest["format"]) in (*OLD_FORMATS, FORMAT):
+        if (format := manifest["format"]) in _READABLE_FORMATS:
             manifest = upgrade_manifest(manifest, folder)
             for key, kind in _MANIFEST_TYPES.items():
                 if not isinstance(manifest[key], kind):
@@ -258,7 +254,7 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
         raise CorruptCheckpointError(
             f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})"
         ) from error
-    if format not in (*OLD_FORMATS, FORMAT):
+    if format not in _READABLE_FORMATS:
         raise InputError(
             f"got the checkpoint {str(folder)!r} of format {format!r}, expected {FORMAT}: another version of simdist "
             "wrote it. Nothing was changed; resume with the version in environment.json, or rerun the scenario"
@@ -271,6 +267,20 @@ _MANIFEST_TYPES: dict[str, type] = {"step": int, "wall_seconds": float, "workers
 _MANIFEST_TYPES |= dict.fromkeys(("scenario", "code", "clock", "files"), dict)
 
 
-def _size_and_sha256(path: Path) -> list[int | str]:
-    data = path.read_bytes()
-    return [len(data), hashlib.sha256(data).hexdigest()]
+def _list_blocks(folder: Path, manifest: dict[str, Any]) -> list[tuple[range, StoredBlock]]:
+    """Return each range of workers with its block, or raise CorruptCheckpointError if the manifest lacks its files."""
+    blocks = []
+    try:
+        for number, (first, end) in enumerate(manifest["workers"]):
+            name = BLOCK_FILE.format(number)
+            parts = [(int(offset), part) for offset, part in manifest["parts"][number]] if "parts" in manifest else []
+            files = {file: FileDigest(*manifest["files"][file]) for file in (name, *(part for _, part in parts))}
+            offsets = [0, *(offset for offset, _ in parts), files[name].size]
+            if offsets != sorted(offsets) or any(Path(file).name != file for file in files):
+                raise ValueError(f"the parts of {name} are out of order or outside the folder")
+            blocks.append((range(first, end), StoredBlock(folder, name, parts, files)))
+    except (ValueError, LookupError, TypeError) as error:
+        raise CorruptCheckpointError(
+            f"it is corrupt: {_MANIFEST} is damaged ({type(error).__name__}: {error})"
+        ) from error
+    return blocks

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.communication.algorithms import Ring
 from simdist.communication.event_log import EventLog, StepMetrics
+from simdist.engines.checkpoint_state import SerializedBlock
 from simdist.engines.event.loop import EventLoop
 from simdist.engines.event.step_boundary import Snapshot, is_finished_at, reopen_log
 from simdist.engines.event.step_replay import StepReplay
@@ -27,12 +28,14 @@ from simdist.timing.event.transport import InstantTransport
 from simdist.timing.pacing import guard_long_sleeps
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from torch import Tensor
 
     from simdist.communication.descriptors import WaveOps
-    from simdist.engines.checkpoint_state import SerializedBlock
     from simdist.engines.engine import StepGate
     from simdist.engines.event.engine import EventEngine
+    from simdist.files.block_files import StoredBlock
     from simdist.program import MeshShape
     from simdist.results.io.checkpoints import Checkpoint
     from simdist.runs.session import Session
@@ -58,7 +61,8 @@ class EventRecord:
         self._ray_address = ray_address
         self._resources = resources
         scenario = session.scenario
-        self.engine = resources.enter_context(build_event_engine(scenario, session.job, ray_address))
+        share_cpus = bool(session.extra.get("recoveries"))
+        self.engine = resources.enter_context(build_event_engine(scenario, session.job, ray_address, share_cpus))
         self._ranks = RankMonitor(session.log)
         self.program = EventLog(scenario.workers)
         #: The bytes and rows of steps that ended while a checkpoint was restored. None once the session has them all.
@@ -91,7 +95,10 @@ class EventRecord:
                 reopen_log(self.program)
             parcels = engine.restore(parts, replay=not extends)
             now = checkpoint.clock["now"]
-            self._snapshots.append(Snapshot(parts, self.program, replay=not extends))
+            # Only a callback can stop the run, by which time newer checkpoints may have replaced these files.
+            if self.session.hooks.on_step is not None:
+                held = [SerializedBlock(workers, bytes(data)) for workers, data in parts]
+                self._snapshots.append(Snapshot(held, self.program, replay=not extends))
         hold = make_wall_clock_pacer(time.monotonic, guard_long_sleeps(time.sleep), now) if is_paced(scenario) else None
         if isinstance(self.accounting, StepAccounting):
             free = build_instant_timeline(*scenario.mesh.shape.sizes)
@@ -120,6 +127,9 @@ class EventRecord:
 
     def save_states(self) -> Iterator[SerializedBlock]:
         return self.engine.save(self._value_loop.parcels)
+
+    def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
+        return self.engine.write(self._value_loop.parcels, folder)
 
     def finish(self) -> dict[str, Any]:
         return self.accounting.finish(self.session.trace)

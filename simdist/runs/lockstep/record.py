@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
@@ -18,11 +17,13 @@ from simdist.runs.timing_builders import build_step_simulator
 from simdist.timing.lockstep_clock import LockstepClock, collective_times
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from torch import Tensor
 
-    from simdist.engines.checkpoint_state import SerializedBlock
     from simdist.engines.engine import StepGate
     from simdist.engines.lockstep import StepOutcome
+    from simdist.files.block_files import StoredBlock
     from simdist.results.io.checkpoints import Checkpoint, RunHistory
     from simdist.results.io.schemas import MeshChange
     from simdist.runs.checkpointing import RunCheckpointer
@@ -38,7 +39,7 @@ class LockstepRecord:
         self.session = session
         # After a failure the cluster may have fewer CPUs, but stacked states need the same number of actors.
         share_cpus = bool(session.extra.get("recoveries"))
-        engine = build_engine(session.scenario, session.job, ray_address, share_cpus, session.stacked)
+        engine = build_engine(session.scenario, session.job, ray_address, share_cpus, session.stacked, session.cohorts)
         self.engine = resources.enter_context(engine)
         self._ranks = RankMonitor(session.log)
         self.clock = LockstepClock(session.step_simulator)
@@ -71,8 +72,8 @@ class LockstepRecord:
     def is_intact(self) -> bool:
         return self.engine.intact_after == self.step
 
-    def save_states(self) -> Iterator[SerializedBlock]:
-        return self.engine.save()
+    def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
+        return self.engine.write(folder)
 
     def collect_results(self) -> tuple[dict[str, Tensor] | None, int]:
         return self.engine.parameters(), self.engine.peak_rss_bytes()

@@ -18,6 +18,7 @@ import torch
 
 from simdist.errors import InputError, trap_exit
 from simdist.machine.numerics_fingerprint import MACHINE_TITLES, NumericsFingerprint, describe_mismatches
+from simdist.ray.cluster import has_user_connection
 from simdist.ray.node_checks import survey_nodes
 from simdist.registry import MAIN
 from simdist.results.io.output_folder import detect_folder_kind
@@ -62,10 +63,13 @@ def make_parallel_launcher(
     numerics = _NumericsCheck()
     hashes: dict[str, str | None] = {}
 
+    def is_remote() -> bool:
+        return ray_address is not None or has_user_connection()
+
     def inputs(scenario: Scenario) -> DriverInputs:
         # Local tasks read the driver's own files; the sweep checks at the end whether the data changed.
         key = repr((scenario.to_dict()["workload"], scenario.seed, scenario.dtype))
-        if ray_address is not None and key not in hashes:
+        if is_remote() and key not in hashes:
             hashes[key] = _data_hash(scenario)
         return DriverInputs.from_scenario(scenario, hashes.get(key))
 
@@ -75,7 +79,7 @@ def make_parallel_launcher(
         for text in collect_parallel_warnings([point.scenario for point in todo]):
             board.print_line(text)
         refuse = any(point.scenario.engine.other_arithmetic == "refuse" for point in todo)
-        if refuse and ray_address is not None:
+        if refuse and is_remote():
             numerics.add([(node.name, node.arithmetic) for node in survey_nodes()], board, refuse)
         by_name = {point.name: point for point in todo}
         fill_one = functools.partial(_run_in_task, run, go_on, rule, ray_address, sys.argv)
@@ -86,14 +90,16 @@ def make_parallel_launcher(
                     fill_one, inputs(point.scenario), _pin_notebook_code(point), str(out / point.name)
                 ),
                 cpus=point.scenario.engine.threads or 1,
-                cuda=point.scenario.engine.device == "cuda" and not _actor_cpus(point.scenario),
-                actors=_actor_cpus(point.scenario),
+                cuda=point.scenario.engine.device == "cuda" and point.scenario.engine.name != "ray",
+                actors=_actor_cpus(point.scenario, ray_address),
             )
             for point in todo
         ]
-        for name, message in run_folder_jobs(calls, out, at_once, board.print_line, here=ray_address is None):
+        # The user's own connection may lead to this machine or to a cluster, so each task finds out for itself.
+        here = None if ray_address is None and is_remote() else not is_remote()
+        for name, message in run_folder_jobs(calls, out, at_once, board.print_line, here=here):
             point, folder = by_name[name], out / name
-            if ray_address is not None and detect_folder_kind(folder) == "run":
+            if is_remote() and detect_folder_kind(folder) == "run":
                 # Store this machine's paths instead of the paths of the node's copies.
                 Recorder(folder).write_scenario(point.scenario.to_yaml())
                 nodes = read_json(folder / "environment.json", Environment).get("nodes") or []
@@ -133,9 +139,9 @@ def _data_hash(scenario: Scenario) -> str | None:
         return None
 
 
-def count_required_cpus(scenario: Scenario) -> int:
+def count_required_cpus(scenario: Scenario, ray_address: str | None = None) -> int:
     """Return the number of CPUs that a sweep point needs for its task or its Ray actors."""
-    actors = len(assign_actor_blocks(scenario)) if scenario.engine.name == "ray" else 0
+    actors = len(assign_actor_blocks(scenario, ray_address)) if scenario.engine.name == "ray" else 0
     return (scenario.engine.threads or 1) * max(1, actors)
 
 
@@ -154,11 +160,11 @@ def collect_parallel_warnings(scenarios: Sequence[Scenario]) -> list[str]:
     return [warning]
 
 
-def _actor_cpus(scenario: Scenario) -> float:
+def _actor_cpus(scenario: Scenario, ray_address: str | None) -> float:
     if scenario.engine.name != "ray":
         return 0
     # CUDA actors divide all of the cluster's GPUs among themselves.
-    return math.inf if scenario.engine.device == "cuda" else count_required_cpus(scenario)
+    return math.inf if scenario.engine.device == "cuda" else count_required_cpus(scenario, ray_address)
 
 
 def _pin_notebook_code(point: Point) -> dict[Reference, Hashes]:

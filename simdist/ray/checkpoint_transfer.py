@@ -1,0 +1,144 @@
+"""Transfer of worker states between Ray actors and a checkpoint's folder, of which the driver holds one chunk at most.
+
+An actor that sees the folder writes and reads its files itself. The files of any other pass through the driver.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.files.block_files import StoredBlock, digest_file, split_block, write_new_file
+from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
+from simdist.ray.file_transfer import CHUNK_BYTES, iter_file_chunks
+from simdist.ray.shared_folder import is_shared, mark_folder
+
+
+class CheckpointActor(Actor):
+    """Base class for actors whose ``save`` returns an archive of their workers, and whose ``restore`` takes some."""
+
+    save: Callable[..., bytes | WorkerFailure]
+    restore: Callable[..., Any]
+
+    def __init__(self) -> None:
+        self._unwritten: dict[str, memoryview] = {}
+        self._received: dict[str, bytearray] = {}
+
+    def write_block(self, marker: Path, number: int, *arguments: Any) -> StoredBlock | WorkerFailure | OSError:
+        """Store ``save(*arguments)`` in the marked folder, or keep its files for :meth:`read_chunk`."""
+        archive = self.save(*arguments)
+        if isinstance(archive, WorkerFailure):
+            return archive
+        block, contents = split_block(marker.parent, number, archive)
+        if not is_shared(marker):
+            self._unwritten = contents
+            return block
+        try:
+            for name, data in contents.items():
+                write_new_file(marker.parent / name, [data])
+        except OSError as error:  # The driver reports it like one of its own.
+            return error
+        return block
+
+    def read_chunk(self, name: str, offset: int) -> bytes:
+        """Return a chunk of a file that :meth:`write_block` could not write."""
+        return bytes(self._unwritten[name][offset : offset + CHUNK_BYTES])
+
+    def drop_unwritten(self) -> None:
+        """Release the files that :meth:`write_block` kept."""
+        self._unwritten = {}
+
+    def list_missing(self, blocks: Sequence[StoredBlock]) -> list[Path]:
+        """Return the files of ``blocks`` that this node cannot read, or that have other contents here."""
+        files = {block.folder / name: digest for block in blocks for name, digest in block.files.items()}
+        missing = set(files)
+        for path, digest in files.items():
+            with suppress(OSError):
+                if digest_file(path) == digest:
+                    missing.remove(path)
+        return sorted(missing)
+
+    def append_chunk(self, name: str, data: bytes) -> None:
+        """Keep the next chunk of a missing file for :meth:`restore_blocks`."""
+        self._received.setdefault(name, bytearray()).extend(data)
+
+    def restore_blocks(self, blocks: Sequence[Any], *arguments: Any) -> Any:
+        """Call ``restore(archives, *arguments)``, given stored blocks or references to archives in the object store."""
+        import ray
+
+        contents = self._received
+        self._received = {}
+        archives = [replace(one, contents=contents) if isinstance(one, StoredBlock) else ray.get(one) for one in blocks]
+        return self.restore(archives, *arguments)
+
+
+def write_states(
+    group: ActorGroup, folder: Path, list_arguments: Callable[[range], Sequence[Any]] = lambda workers: ()
+) -> list[tuple[range, StoredBlock]]:
+    """Store every actor's workers in ``folder``.
+
+    Args:
+        list_arguments: returns the arguments of ``save`` for the actor that has the given workers.
+
+    Raises:
+        OSError: if a file cannot be written.
+    """
+    by_machine = defaultdict(list)
+    for actor, (_, address) in enumerate(group.call("node")):
+        by_machine[address].append(actor)
+    blocks: dict[int, StoredBlock] = {}
+    with mark_folder(folder) as marker:
+        # An archive is a copy of an actor's state, so a machine makes one at a time.
+        for turn in zip_longest(*by_machine.values()):
+            actors = [actor for actor in turn if actor is not None]
+            calls = [group.submit_one(i, "write_block", marker, i, *list_arguments(group.blocks[i])) for i in actors]
+            for actor, result in zip(actors, group.wait_for(calls, actors), strict=True):
+                if isinstance(result, OSError):
+                    raise result
+                blocks[actor] = result
+                _fetch_unwritten(group, actor, result)
+    return [(workers, blocks[actor]) for actor, workers in enumerate(group.blocks)]
+
+
+def _fetch_unwritten(group: ActorGroup, actor: int, block: StoredBlock) -> None:
+    def iter_chunks(name: str, size: int) -> Iterator[bytes]:
+        for offset in range(0, size, CHUNK_BYTES):
+            yield group.call_one(actor, "read_chunk", name, offset)
+
+    for name, (size, _) in block.files.items():
+        path = block.folder / name
+        write_new_file(path, iter_chunks(name, size))
+        if path.stat().st_size != size:
+            raise OSError(errno.EIO, f"Ray actor {actor} wrote {size} bytes, of which the driver sees fewer", str(path))
+    group.call_one(actor, "drop_unwritten")
+
+
+def restore_states(group: ActorGroup, parts: Sequence[SerializedBlock], *arguments: Any) -> list[Any]:
+    """Give each actor the ``parts`` that contain its workers, and return the results of its ``restore``."""
+    import ray
+
+    needed: list[list[Any]] = [[] for _ in group.blocks]
+    for saved, data in parts:
+        # States that the driver has converted are in its memory already.
+        source = replace(data, folder=data.folder.absolute()) if isinstance(data, StoredBlock) else ray.put(data)
+        for sources, workers in zip(needed, group.blocks, strict=True):
+            if workers.start < saved.stop and saved.start < workers.stop:
+                sources.append(source)
+    stored = [[source for source in sources if isinstance(source, StoredBlock)] for sources in needed]
+    lacking = defaultdict(list)
+    answers = group.wait_for([group.submit_one(i, "list_missing", blocks) for i, blocks in enumerate(stored)])
+    for actor, paths in enumerate(answers):
+        for path in paths:
+            lacking[path].append(actor)
+    for path, actors in lacking.items():
+        for name, chunk in iter_file_chunks(path, path.name):
+            reference = ray.put(chunk)
+            group.wait_for([group.submit_one(actor, "append_chunk", name, reference) for actor in actors], actors)
+    return group.wait_for([group.submit_one(i, "restore_blocks", own, *arguments) for i, own in enumerate(needed)])

@@ -1,0 +1,65 @@
+"""A run on hosts that share no folder: gloo between the nodes, checkpoints through the driver, and a lost node."""
+
+import json
+import os
+import re
+import sys
+import tempfile
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+import simdist
+from tests.ray.namespaces import PORT, hosts, needs_root
+
+pytestmark = [pytest.mark.slow, needs_root]
+
+#: Each matrix is large enough for sliced sums and for a checkpoint part of its own.
+SCENARIO = """
+steps: 4
+workload: {name: teacher, rows: 256, columns: 256}
+mesh: {replicas: 3}
+optimizer: {name: adamw, lr: 0.01}
+checkpoint: {every: 2}
+"""
+
+#: Code for the driver, which waits for the test after step 3.
+DRIVER = """
+import pathlib, sys, simdist
+
+def pause(row):
+    if row["step"] == 3 and not pathlib.Path("paused").exists():
+        pathlib.Path("paused").touch()
+        print("paused", flush=True)
+        pathlib.Path("pipe").read_text()
+
+simdist.run("scenario.yaml", "/tmp/ray/run", settings={"engine.name": "ray"}, ray_address=sys.argv[1], on_step=pause)
+"""
+
+
+def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
+    (tmp_path / "scenario.yaml").write_text(SCENARIO)
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / ".rayignore").write_text("pipe")
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(3, Path(folder)) as (head, *nodes):
+        address = f"{head.address}:{PORT}"
+        head.ray("--head", "--port", str(PORT), "--include-dashboard=false")
+        for node in nodes:
+            node.ray("--address", address)
+        with head.begin(sys.executable, "-c", DRIVER, address, cwd=tmp_path) as running:
+            before = "".join(takewhile(lambda line: "paused" not in line, running.stdout))
+            assert (tmp_path / "paused").exists(), before
+            nodes[-1].end()
+            (tmp_path / "pipe").write_text("")
+            after = running.stdout.read()
+        assert running.returncode == 0, after
+        assert re.search(r"3 Ray actors .* 3 of 3 nodes, with 3 of 3 CPUs, connected by gloo", before), before
+        assert "resuming after step 2" in after
+        run = head.folder / "run"
+        summary = json.loads((run / "summary.json").read_text())
+        # The replicas share the parameters and both moments.
+        assert len([*run.glob("checkpoints/step-00000002/part-*")]) == 3
+    inline = simdist.run(tmp_path / "scenario.yaml", progress=False).summary
+    assert len(summary["recoveries"]) == 1
+    assert [summary[key] == inline[key] for key in ("params_sha256", "ledger_sha256")] == [True, True]
