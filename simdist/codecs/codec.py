@@ -18,6 +18,7 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor
 
+from simdist.codecs.noise_source import NoiseSource, draw_on_device
 from simdist.compute_types import CodingCost
 from simdist.errors import InputError
 from simdist.registry import Registry, get_import_path, parse_call
@@ -35,6 +36,7 @@ class Noise(Protocol):
     ``random = "no"`` must not draw.
 
     The samples are on the device of the message. They are drawn on the CPU, so they are the same on every device.
+    Only the built-in codecs' stochastic rounding draws on the GPU.
     """
 
     def __call__(self, shape: Sequence[int], /) -> Tensor:
@@ -295,13 +297,13 @@ def silent(shape: Sequence[int]) -> Tensor:
 def _move_noise(noise: Noise, device: torch.device) -> Noise:
     """Return a noise source that delivers the samples of ``noise`` on ``device``."""
 
-    def draw(shape: Sequence[int]) -> Tensor:
-        samples = noise(shape)
+    def draw(shape: Sequence[int], drawn_on: torch.device) -> Tensor:
+        samples = draw_on_device(noise, shape, drawn_on)
         # Samples that several messages share are expanded, and are copied only once.
         distinct = samples[tuple(slice(None) if stride else slice(1) for stride in samples.stride())]
         return distinct.to(device).expand(samples.shape)
 
-    return noise if device.type == "cpu" else draw
+    return noise if device.type == "cpu" else NoiseSource(draw)
 
 
 def payload_bytes(payload: Payload, copies: int = 1) -> int:

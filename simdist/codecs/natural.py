@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.codec import Codec, Messages, Noise, Payload, codecs
+from simdist.codecs.noise_source import draw_on_device
 from simdist.codecs.quantization_scales import Rounding, peak_cost
 from simdist.compute_types import CodingCost
 
@@ -50,7 +51,8 @@ class Natural(Codec):
         least = torch.exp2((exponents - highest + _TOP - 1).clamp(max=0).to(x.dtype))
         low = torch.where(magnitudes == 0, 0, below.clamp(min=0))
         fraction = torch.where(low > 0, 2 * mantissas - 1, mantissas * least)
-        draw = noise(magnitudes.shape).to(magnitudes) if self.rounding == "stochastic" else 0.5
+        is_stochastic = self.rounding == "stochastic"
+        draw = draw_on_device(noise, x.shape, x.device).to(magnitudes) if is_stochastic else 0.5
         codes = low + (draw < fraction)
         exponent = torch.where(finite, highest, _DIVERGED).to(torch.int16)
         return torch.where(x < 0, codes + _TOP + 1, codes).to(torch.uint8), exponent

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.codecs.codec import Messages, Noise
+from simdist.codecs.noise_source import draw_on_device
 from simdist.compute_types import CodingCost
 
 ScaleFormat = Literal["fp32", "bf16"]
@@ -73,4 +74,4 @@ def round_to_integers(z: Tensor, rounding: Rounding, noise: Noise) -> Tensor:
     if rounding == "nearest":
         return z.round()
     low = z.floor()
-    return low + (noise(z.shape).to(z) < z - low)
+    return low + (draw_on_device(noise, z.shape, z.device).to(z) < z - low)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import prod
 from typing import ClassVar, Literal
 
@@ -9,6 +10,7 @@ import torch
 from torch import Tensor
 
 from simdist.codecs.codec import Codec, Messages, Noise, Payload
+from simdist.codecs.noise_source import NoiseSource, draw_on_device
 from simdist.compute_types import CodingCost
 
 
@@ -57,4 +59,8 @@ class Segmented(Codec):
 
 def _split_noise(noise: Noise, lead: int) -> Noise:
     """Return noise for the segments, drawn as one vector for each message of the first ``lead`` dimensions."""
-    return lambda shape: noise((*shape[:lead], prod(shape[lead:]))).unflatten(-1, tuple(shape[lead:]))
+
+    def draw(shape: Sequence[int], device: torch.device) -> Tensor:
+        return draw_on_device(noise, (*shape[:lead], prod(shape[lead:])), device).reshape(tuple(shape))
+
+    return NoiseSource(draw)

@@ -16,10 +16,11 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.codecs import Codec, Noise, Payload, VariableLengthCodec, payload_bytes, silent
+from simdist.codecs.noise_source import NoiseSource
 from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.codec_costs import PayloadSize, coding_op, phase_costs
 from simdist.engines.collective_ops import chunk_length
-from simdist.program.random import stream
+from simdist.program.random import UniformStream
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter, takes_one_hop
 
 COLLECTIVE_NAMES: dict[type, str] = {
@@ -206,16 +207,16 @@ class RequestCodec:
         label = self.request.label
         lead = members.lead
         purpose = f"wire/{label.purpose}/{label.tensor}/{label.wire}/{self.request.axis.name}{what}"
-        generators = [stream(self.seed, purpose, rank, self.step) for rank in (members.places if per_rank else [0])]
+        streams = [UniformStream(self.seed, purpose, rank, self.step) for rank in (members.places if per_rank else [0])]
         dim = members.dim if per_rank else None
 
-        def draw(shape: Sequence[int]) -> Tensor:
-            drawn = torch.stack([torch.rand(tuple(shape[lead:]), generator=generator) for generator in generators])
+        def draw(shape: Sequence[int], device: torch.device) -> Tensor:
+            drawn = torch.stack([one.draw(shape[lead:], device) for one in streams])
             if dim is None:
                 return drawn[0]
-            return drawn.reshape(*(len(generators) if i == dim else 1 for i in range(lead)), *shape[lead:])
+            return drawn.reshape(*(len(streams) if i == dim else 1 for i in range(lead)), *shape[lead:])
 
-        return draw
+        return NoiseSource(draw)
 
     @property
     def phases(self) -> tuple[str, ...]:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import cache
 
 import torch
 from torch import Tensor
 
 from simdist.codecs import Codec, Noise, silent
+from simdist.codecs.noise_source import NoiseSource
 from simdist.exchange.channel import Channel
 from simdist.program import MeshShape
-from simdist.program.random import stream
+from simdist.program.random import UniformStream
+from simdist.program.state_serialization import CPU
 
 #: Number of leading worker dimensions (replicas, shards) when all workers are batched as a cohort.
 _LEAD = 2
@@ -27,10 +29,10 @@ def sender_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
         return common_noise(codec, channel, what)
     streams, lead = _streams(channel, what), 0 if channel.worker.index is not None else _LEAD
 
-    def draw(shape: Sequence[int]) -> Tensor:
-        return channel.worker.ops.each(lambda worker: torch.rand(tuple(shape[lead:]), generator=streams(worker)))
+    def draw(shape: Sequence[int], device: torch.device) -> Tensor:
+        return channel.worker.ops.each(lambda worker: streams(worker).draw(shape[lead:], device))
 
-    return draw
+    return NoiseSource(draw)
 
 
 def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = "") -> Noise:
@@ -47,7 +49,7 @@ def receiver_noise(codec: Codec, channel: Channel, slices: int = 0, what: str = 
 
     def drawn(worker: int, shape: Sequence[int]) -> Tensor:
         noise_shape = (slices, shape[-1]) if slices else (shape[-1],)
-        return torch.rand(noise_shape, generator=streams(worker))
+        return streams(worker).draw(noise_shape, CPU)
 
     def of_group(shape: Sequence[int]) -> Tensor:
         assert worker_index is not None
@@ -67,13 +69,13 @@ def common_noise(codec: Codec, channel: Channel, what: str = "") -> Noise:
     """Return the noise source for a message ``[..., length]`` that all ranks must encode identically."""
     if codec.random == "no":
         return silent
-    generator = stream(channel.worker.seed, channel.key + what, None, channel.step)
+    stream = UniformStream(channel.worker.seed, channel.key + what, None, channel.step)
     if codec.random == "shared":  # all slices get the same values too
-        return lambda shape: torch.rand(shape[-1], generator=generator).expand(tuple(shape))
+        return NoiseSource(lambda shape, device: stream.draw(shape[-1:], device).expand(tuple(shape)))
     lead = 0 if channel.worker.index is not None else _LEAD
-    return lambda shape: torch.rand(tuple(shape[lead:]), generator=generator).expand(tuple(shape))
+    return NoiseSource(lambda shape, device: stream.draw(shape[lead:], device).expand(tuple(shape)))
 
 
-def _streams(channel: Channel, what: str) -> Callable[[int], torch.Generator]:
+def _streams(channel: Channel, what: str) -> Callable[[int], UniformStream]:
     """Return a function that maps a worker index to its RNG stream, creating each stream only once."""
-    return lru_cache(maxsize=None)(lambda worker: stream(channel.worker.seed, channel.key + what, worker, channel.step))
+    return cache(lambda worker: UniformStream(channel.worker.seed, channel.key + what, worker, channel.step))

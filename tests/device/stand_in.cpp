@@ -3,6 +3,7 @@
 // Its memory is host memory. Each operator runs the CPU kernel on CPU tensors that alias the arguments, so the values
 // are real. Before that, check_arguments() rejects the calls that CUDA would reject.
 
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
@@ -117,6 +118,23 @@ class HostAliases {
   std::vector<std::pair<Tensor, Tensor>> tensors_;
 };
 
+// -- random numbers ---------------------------------------------------------------------------------------------------
+
+// A generator of the device, which draws the numbers of a CPU generator with the same seed.
+struct DeviceGenerator final : c10::GeneratorImpl {
+  at::Generator host = at::detail::createCPUGenerator();
+
+  DeviceGenerator() : GeneratorImpl(kDevice, c10::DispatchKeySet(c10::DispatchKey::PrivateUse1)) {}
+  void set_current_seed(uint64_t seed) override { host.set_current_seed(seed); }
+  uint64_t current_seed() const override { return host.current_seed(); }
+  uint64_t seed() override { return host.seed(); }
+  void set_offset(uint64_t offset) override { host.set_offset(offset); }
+  uint64_t get_offset() const override { return host.get_offset(); }
+  void set_state(const c10::TensorImpl& state) override { host.unsafeGetGeneratorImpl()->set_state(state); }
+  c10::intrusive_ptr<c10::TensorImpl> get_state() const override { return host.getIntrusivePtr()->get_state(); }
+  GeneratorImpl* clone_impl() const override { TORCH_CHECK(false, "the stand-in's generators cannot be cloned"); }
+};
+
 // -- operators --------------------------------------------------------------------------------------------------------
 
 // Return `value` with `change` applied to each tensor in it.
@@ -149,7 +167,8 @@ void check_arguments(const c10::FunctionSchema& schema, c10::ArrayRef<IValue> va
   }
   for (size_t i = 0; i < values.size(); i++) {
     const c10::Argument& argument = schema.arguments()[i];
-    TORCH_CHECK(!values[i].isGenerator(), "Expected a generator of the device, but ", name, " got one of the CPU");
+    TORCH_CHECK(!values[i].isGenerator() || values[i].toGenerator().device() == kDevice,
+                "Expected a generator of the device, but ", name, " got one of the CPU");
     if (kIndexing.count(name) && argument.name() == "indices" && !values[0].toTensor().is_cpu()) continue;
     bool accepts_scalar = !(argument.alias_info() && argument.alias_info()->isWrite()) && !kWithoutScalars.count(name);
     map_tensors(values[i], [&](const Tensor& x) {
@@ -180,6 +199,8 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     IValue& value = (*stack)[i];
     if (value.isDevice()) {
       value = kHost;
+    } else if (value.isGenerator()) {
+      value = at::Generator(value.toGenerator().get<DeviceGenerator>()->host);
     } else if (value.isStorage()) {
       value = aliases.to_host(value.toStorage());
     } else {
@@ -224,6 +245,7 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return true; }
   bool hasPrimaryContext(c10::DeviceIndex) const override { return true; }
+  at::Generator getNewGenerator(c10::DeviceIndex) const override { return at::make_generator<DeviceGenerator>(); }
 };
 
 }  // namespace

@@ -3,18 +3,22 @@
 import math
 import shutil
 import tempfile
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import simdist
 from simdist import Scenario
+from simdist.program.random import UniformStream
 from simdist.runs import builders
 from tests.device.cases import BASE, SAVED_STEP
 
 #: Relative difference that rounding may cause. Training BASE moves the weights by a few percent.
 TOLERANCE = 1e-3
+#: The same for losses under other stochastic rounding. The stand-in draws the CPU's numbers, but CUDA does not.
+NOISY_TOLERANCE = 0.05
 
 
 @dataclass(frozen=True)
@@ -25,6 +29,7 @@ class Outcome:
     ledger: str
     losses: list[float]
     seconds: float
+    has_own_noise: bool = field(default=False, compare=False)
 
     @classmethod
     def of(cls, run):
@@ -34,6 +39,9 @@ class Outcome:
     def assert_close(self, other):
         """Check that two runs differ only by rounding, which affects neither bytes nor simulated time."""
         assert (self.ledger, self.seconds) == (other.ledger, other.seconds), (self, other)
+        if self.has_own_noise or other.has_own_noise:
+            assert self.losses == pytest.approx(other.losses, rel=NOISY_TOLERANCE), (self, other)
+            return
         assert self.losses == pytest.approx(other.losses, rel=TOLERANCE), (self, other)
         assert math.dist(self.weights, other.weights) <= TOLERANCE * math.hypot(*other.weights)
 
@@ -57,7 +65,10 @@ def train(changes, interrupted=None, **engine):
                 shutil.copytree(folder, interrupted)
                 assert list(interrupted.glob("checkpoints/step-*")), "resuming would start from the beginning"
 
-        return Outcome.of(simdist.run(make_scenario(changes, **engine), folder, progress=False, on_step=copy_folder))
+        with patch.object(UniformStream, "draw", autospec=True, side_effect=UniformStream.draw) as draw:
+            run = simdist.run(make_scenario(changes, **engine), folder, progress=False, on_step=copy_folder)
+        has_own_noise = any(call.args[-1].type == "cuda" for call in draw.call_args_list)
+        return replace(Outcome.of(run), has_own_noise=has_own_noise)
 
 
 def get_device():

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from simdist.codecs import Codec, Noise, payload_bytes, silent
+from simdist.codecs.noise_source import NoiseSource
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp
 from simdist.engines.block_collectives import BLOCK_COLLECTIVES, BlockCollective
 from simdist.engines.block_sum import BlockGroup
@@ -18,7 +18,7 @@ from simdist.engines.codec_selection import WireCodecs, describe_diagnostic
 from simdist.engines.event.checkpoint_state import EncodedMessage
 from simdist.engines.payload_encoding import RequestCodec, decode_messages, encode_messages
 from simdist.errors import ProgramError
-from simdist.program.random import stream
+from simdist.program.random import UniformStream
 from simdist.program.requests import Collective, Receive, Send
 from simdist.program.transfer_labels import cached_label
 
@@ -78,8 +78,7 @@ def _noise(wiring: WireCodecs, codec: Codec, worker: int, number: int) -> Noise:
     """Return the random stream for stochastic encoding of the ``number``-th message that ``worker`` sent."""
     if codec.random == "no":
         return silent
-    generator = stream(wiring.seed, "wire/message", worker, number)
-    return lambda shape: torch.rand(tuple(shape), generator=generator)
+    return NoiseSource(UniformStream(wiring.seed, "wire/message", worker, number).draw)
 
 
 def start_collective(

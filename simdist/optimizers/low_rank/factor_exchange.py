@@ -20,6 +20,7 @@ the shard that owns it, or ``ceil(n r / F)`` from each of F shards if they do no
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, ClassVar
 
 import torch
@@ -143,10 +144,17 @@ def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
     return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 
 
+@lru_cache(maxsize=256)
+def _mark_real_matrices(keys: tuple[str | None, ...], device: torch.device) -> Tensor:
+    """Return whether each entry of a stack is a matrix. The cache saves a copy to the GPU in every step."""
+    return torch.tensor([key is not None for key in keys], device=device)
+
+
 def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:
     """Return a mask without dummy matrices, padding rows and unused columns, which a lossy codec may have filled."""
     shards = worker.mesh.shards
-    real = stack.per_matrix(factor, worker, lambda name: torch.ones(1, 1)) > 0
+    real = _mark_real_matrices(stack.keys, factor.device)
+    real = worker.dealt(real.reshape(*(1,) * (factor.ndim - 3), -1, 1, 1), -3)
     if isinstance(rank, Tensor):
         real = real & (torch.arange(factor.shape[-1], device=factor.device) < rank[..., None, None])
     if part == "P":
