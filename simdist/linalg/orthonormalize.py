@@ -88,10 +88,10 @@ class GramFactor(NamedTuple):
         # With no kept columns there is no error, even though an all-zero matrix appears to have the lowest precision.
         return torch.where(self.keep.any(dim=-1, keepdim=True), self.precision / smallest, 0.0)
 
-    def solve(self, w: Tensor) -> Tensor:
-        """Return the orthonormal factor ``Q = w R^-1`` of ``w = Q R`` in float64, with zeros in the dropped columns."""
-        columns = w.double() * self.weight
-        q = torch.linalg.solve_triangular(self.lower.mT, columns, upper=True, left=False)
+    def solve(self, w: Tensor, dtype: torch.dtype = torch.float64) -> Tensor:
+        """Return the orthonormal factor ``Q = w R^-1`` of ``w = Q R`` in ``dtype``, with zero dropped columns."""
+        columns = w.to(dtype) * self.weight.to(dtype)
+        q = torch.linalg.solve_triangular(self.lower.mT.to(dtype), columns, upper=True, left=False)
         return torch.where(self.keep, q, torch.zeros_like(q))
 
 

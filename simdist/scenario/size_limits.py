@@ -80,4 +80,6 @@ def estimate_memory(scenario: Scenario, workers: int) -> MemoryNeed:
     copies = 1 if scenario.engine.stacked else max(1, workers * scenario.mesh.replicas // scenario.workers)
     initial = size.parameters * itemsize  # Parameters are initialized on the host, whatever the device.
     training = (size.parameters * copies + size.batch) * itemsize
-    return MemoryNeed(initial + training) if scenario.engine.device == "cpu" else MemoryNeed(initial, training)
+    if scenario.engine.device == "cpu":
+        return MemoryNeed(initial + training)
+    return MemoryNeed(initial, training - scenario.workload.count_unfused_elements() * itemsize)

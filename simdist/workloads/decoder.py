@@ -62,8 +62,8 @@ class Decoder(Workload):
         mlp: MLP type: ``swiglu`` (three matrices) or ``gelu`` (two).
         biases: Whether linear layers have biases. The output head, routers and experts never do.
         tied: Whether the output head shares the embedding matrix.
-        attention: Attention kernel assumed for FLOP and memory counts: ``fused`` recomputes the scores in the backward
-            pass, ``written_out`` saves them. Does not affect the loss.
+        attention: Attention kernel for FLOP and memory counts, and for training on a GPU: ``fused`` recomputes the
+            scores in the backward pass, ``written_out`` saves them. On the CPU, it does not affect the loss.
         corpus: Training data: ``stdlib`` or ``torch`` (their Python sources), ``kjv`` (King James Bible), or
             ``file:PATH`` (a text or token file, a folder or a glob pattern).
         format: Format of the corpus files: ``auto``, ``text``, ``tokens``, ``uint16``, ``gzip``, an encoding, ...
@@ -167,6 +167,9 @@ class Decoder(Workload):
         inner = self.depth * (2 * self.width + (self.experts or 1) * self.hidden + self.heads * self.context)
         kept = self.batch * self.context * (inner + self.vocabulary)
         return Size(block.tensors + root.tensors, block.parameters + root.parameters, kept)
+
+    def count_unfused_elements(self) -> int:
+        return self.batch * self.depth * self.heads * self.context**2 if self.attention == "fused" else 0
 
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> DecoderTask:
         # A dry run on the meta device needs no corpus.
@@ -318,7 +321,7 @@ class DecoderTask(BaseDecoderTask):
 
     def _apply_block(self, tables: parts.PositionTables, params: dict[str, Tensor], x: Tensor) -> Tensor:
         settings = self.settings
-        fused = x.is_meta and settings.attention == "fused"  # the fused kernel serves only to count costs
+        fused = not x.is_cpu and settings.attention == "fused"
         attend = parts.fused_attention if fused else parts.make_unfused_attention(tables.mask)
         at = tables if settings.positions == "rotary" else None
         return parts.transformer_block(

@@ -87,15 +87,19 @@ def make_unfused_attention(mask: Tensor) -> Attention:
 
 
 def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    """Run flash attention (arXiv 2307.08691) on meta tensors, for counting FLOPs and memory.
+    """Run a fused attention kernel (arXiv 2307.08691) on a GPU, or on meta tensors for counting FLOPs and memory.
 
-    The scores are recomputed in the backward pass instead of being saved. Query heads that share a key head are
-    concatenated along the sequence, as in grouped-query kernels. By convention, causally masked scores count too.
+    The scores are recomputed in the backward pass instead of being saved. For counting, query heads that share a key
+    head are concatenated along the sequence, as in grouped-query kernels. By convention, masked scores count too.
     """
-    assert q.is_meta
-    out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]
-    attended: Tensor = out.unflatten(-2, q.shape[-3:-1])
-    return attended
+    if q.is_meta:
+        out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]
+        attended: Tensor = out.unflatten(-2, q.shape[-3:-1])
+        return attended
+    # The only fused kernel for float32 needs a key head for each query head.
+    k = k.unsqueeze(-3).expand_as(q).flatten(-4, -3)
+    v = v.unsqueeze(-3).expand_as(q).flatten(-4, -3)
+    return F.scaled_dot_product_attention(q.flatten(-4, -3), k, v, is_causal=True).reshape(q.shape)
 
 
 def select_params(params: Params, prefix: str) -> Params:

@@ -382,6 +382,10 @@ class Workload(Settings, ABC):
         """Return the import paths of the user's functions that determine the loss of a batch, by their settings."""
         return {}
 
+    def count_unfused_elements(self) -> int:
+        """Return how many of the activation elements in :meth:`size` the fused kernels of a GPU do not keep."""
+        return 0
+
     def size(self) -> Size:
         """Estimate the model's size, so that an oversized model can be rejected before it is built."""
         return Size()

@@ -1,11 +1,15 @@
 """Models and data on the device, the determinism setting, and the stand-in's own checks."""
 
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 import torch
 
+from simdist.engines.cohort.chunked_collective_inputs import scale_budget
 from simdist.engines.event.checkpoint_state import SavedEventBlock, SavedWorker
 from simdist.errors import InputError
+from simdist.optimizers.low_rank.sharded_qr import select_product_dtype
 from simdist.runs.builders import build_task
 from tests.device import stand_in, user_code
 from tests.device.training import get_device, make_scenario, resume, train
@@ -54,6 +58,32 @@ def test_the_corpus_stays_on_the_host(needs_stand_in, on_device, tmp_path):
 def test_a_language_model_trains_as_on_the_cpu(on_device, engine):
     changes = {**TWO_SHARDS, "workload": {"name": "byte_gpt", **TEXT, "corpus": f"file:{__file__}"}}
     on_device(train, changes, name=engine).assert_close(on_device(train, changes, device="cpu"))
+
+
+def train_counting_attention(changes, **engine):
+    attend = torch.nn.functional.scaled_dot_product_attention
+    with patch("torch.nn.functional.scaled_dot_product_attention", wraps=attend) as fused:
+        return train(changes, **engine), fused.called
+
+
+@pytest.mark.parametrize("engine", ["inline", "stacked"])
+def test_the_decoder_fuses_attention_only_on_the_device(on_device, engine):
+    workload = {**TEXT, "heads": 4, "kv_heads": 2, "hidden": 32, "vocabulary": 256, "corpus": f"file:{__file__}"}
+    changes = {**TWO_SHARDS, "workload": {"name": "decoder", **workload}}
+    fused, is_fused = on_device(train_counting_attention, changes, name=engine)
+    plain, is_fused_on_cpu = on_device(train_counting_attention, changes, device="cpu")
+    fused.assert_close(plain)
+    assert (is_fused, is_fused_on_cpu) == (True, False)
+
+
+def describe_device_choices():
+    x = torch.ones(1, device=get_device())
+    return [(select_product_dtype(y), scale_budget(1, y)) for y in (x, x.double(), x.bfloat16(), x.cpu())]
+
+
+def test_the_device_has_its_own_precision_and_budgets(on_device):
+    expected = [(torch.float32, 8), (torch.float64, 8), (torch.float32, 8), (torch.float64, 1)]
+    assert on_device(describe_device_choices) == expected
 
 
 @pytest.mark.parametrize("engine", ["inline", "stacked"])

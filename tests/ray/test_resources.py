@@ -121,8 +121,9 @@ def test_a_driver_needs_memory_only_for_the_initial_parameters(monkeypatch):
     size = build().workload.size()
     params = 4 * size.parameters
     batch = 4 * size.batch
+    scores = 4 * build().workload.batch * 2 * build().workload.context ** 2
     assert estimate_memory(build(name="ray"), 1) == (2 * params + batch, 0)
-    assert estimate_memory(build(name="ray", device="cuda"), 6) == (params, 3 * params + batch)
+    assert estimate_memory(build(name="ray", device="cuda"), 6) == (params, 3 * params + batch - scores)
     assert estimate_memory(build(name="stacked"), 8) == (2 * params + batch, 0)
     monkeypatch.setattr(limits, "machine_memory", lambda: params)
     check_size(build(name="ray"))

@@ -16,6 +16,13 @@ T = TypeVar("T")
 
 #: Target size of one piece in bytes. Larger pieces leave the CPU cache, and the allocator maps new pages for each.
 PIECE_BYTES = 8 * 2**20
+#: A GPU needs larger operands to be busy. The factor is fixed so that results do not depend on the card's memory.
+_GPU_FACTOR = 8
+
+
+def scale_budget(nbytes: int, x: Tensor) -> int:
+    """Return a budget for the work done at once on the device of ``x``, given the one that suits a CPU's caches."""
+    return nbytes if x.is_cpu or x.is_meta else _GPU_FACTOR * nbytes
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,7 +46,7 @@ class LazyValue:
         """
         count = max(x.shape[axis] for x in self.operands)
         piece = self._evaluate(axis, 0, 1)
-        step = max(1, PIECE_BYTES // max(1, piece.nbytes))
+        step = max(1, scale_budget(PIECE_BYTES, piece) // max(1, piece.nbytes))
         part, details = use(piece)
         if count == 1:
             return part, details

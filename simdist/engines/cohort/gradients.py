@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
+from simdist.engines.cohort.chunked_collective_inputs import scale_budget
 from simdist.engines.forward_backward import (
     accumulate_gradient,
     append_usage_flags,
@@ -78,15 +79,15 @@ class ChunkSizer:
             del value
         return self._kept[signature]
 
-    def concat_chunk_size(self, kept: int) -> int:
+    def concat_chunk_size(self, kept: int, params: Params) -> int:
         """Return how many workers' batches to concatenate, given one worker's activation bytes (``kept``)."""
-        return self.chunk or max(1, CONCAT_BYTES // max(1, kept))
+        return self.chunk or max(1, scale_budget(CONCAT_BYTES, next(iter(params.values()))) // max(1, kept))
 
     def vmap_chunk_size(self, kept: int, params: Params) -> int:
         """Return how many workers to ``vmap`` at once (1: no ``vmap``), given each one's activation bytes ``kept``."""
         size = sum(x.numel() * x.element_size() for x in params.values())
         # Three copies: the gradients, their packed buffer and the encoder's output.
-        return self.chunk or max(1, VMAP_BYTES // (kept + 3 * size))
+        return self.chunk or max(1, scale_budget(VMAP_BYTES, next(iter(params.values()))) // (kept + 3 * size))
 
 
 def _is_dense(x: object) -> bool:
@@ -140,7 +141,7 @@ class WorkerGradients:
         params = self._at_worker(self._params, workers[0])
         total: Params = {}
         losses = []
-        step = self._sizes.concat_chunk_size(self._kept(workers[0], params))
+        step = self._sizes.concat_chunk_size(self._kept(workers[0], params), params)
         for first in range(0, len(workers), step):
             members = workers[first : first + step]
             for micro_index, micro in enumerate(self._joined_batches(members)):

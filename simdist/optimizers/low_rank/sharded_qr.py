@@ -24,7 +24,7 @@ from torch.nn.functional import pad
 
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
 from simdist.linalg.meta_tensor_branching import decide
-from simdist.linalg.orthonormalize import factorize_gram, mask_with_identity, stabilize_gram_factor
+from simdist.linalg.orthonormalize import GramFactor, factorize_gram, mask_with_identity, stabilize_gram_factor
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
 from simdist.optimizers.cost_accounting import record_compute
@@ -34,6 +34,8 @@ GramPasses = Literal[1, 2, "auto"]
 
 #: ``gram_passes="auto"`` runs a second pass if ``|Vbar^T Vbar - I|`` could exceed this after the first.
 ORTHOGONALITY_TOLERANCE = 1e-5
+#: The smallest sine between a column and the earlier ones for which a GPU solves in float32.
+_MIN_FLOAT32_SINE = 0.03
 
 
 class StackLayout(NamedTuple):
@@ -71,8 +73,16 @@ def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
     return x.to(torch.promote_types(like.dtype, torch.float32))
 
 
+def select_product_dtype(w: Tensor) -> torch.dtype:
+    """Return the dtype of products with all rows of a well-conditioned ``w``. The r x r factors are in float64.
+
+    Consumer GPUs run float64 at 1/64 of their rate, and the Gram matrix is rounded to float32 for its reduction anyway.
+    """
+    return torch.float64 if w.is_cpu or w.is_meta else torch.promote_types(w.dtype, torch.float32)
+
+
 async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False) -> ShardedQR:
-    """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR in float64.
+    """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR.
 
     With ``passes="auto"``, the first Gram matrices of the whole batch, which all workers share, select one of:
 
@@ -87,7 +97,9 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
     separately.
     """
-    gram, noise = await _reduce_gram(w.double(), w, layout, "gram"), layout.noise_floor(w)
+    dtype = select_product_dtype(w)
+    gram = await _reduce_gram(w.to(dtype), w, layout, "gram")
+    noise = layout.noise_floor(w)
     squares = gram.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
     # The shards of one process receive the same Gram matrix, so they share its factorization.
@@ -102,7 +114,11 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
         else passes == 2
     )
     first = stabilize_gram_factor(first, gram, last=not second_pass)
-    q, upper, keep = first.solve(w), first.upper, first.keep
+    if dtype != torch.float64 and decide(_is_ill_conditioned(first).any(), planned=False):
+        dtype = torch.float64
+    q = first.solve(w, dtype)
+    upper = first.upper
+    keep = first.keep
     if second_pass and passes == "auto":
         count = layout.matrices * (w.shape[-3] if blocks else 1)
         await record_compute(layout.worker, "right factor", w.dtype, *cholesky_qr_cost(w.shape[-2], w.shape[-1], count))
@@ -111,8 +127,16 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
         # W's noise floor, rescaled to the columns of the first pass's Q.
         floor = noise * norm / upper.diagonal(dim1=-2, dim2=-1)
         second = share(partial(factorize, floor=floor), await _reduce_gram(q, w, layout, part))
-        q, upper, keep = second.solve(q), second.upper @ upper, keep & second.keep
+        q = second.solve(q, dtype)
+        upper = second.upper @ upper
+        keep = keep & second.keep
     return ShardedQR(*_drop_noise(PositiveQR(q, upper, keep), w.dtype, layout, blocks), squares)
+
+
+def _is_ill_conditioned(factor: GramFactor) -> Tensor:
+    """Return whether a float32 solve could hide dependent columns from the second pass, ``[..., 1, 1]``."""
+    sines = factor.lower.diagonal(dim1=-2, dim2=-1).amin(-1)[..., None, None]
+    return factor.dependent | (sines < _MIN_FLOAT32_SINE)
 
 
 def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks: bool = False) -> PositiveQR:
