@@ -292,7 +292,9 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
 class LocalGroups:
     """The process groups, on every mesh axis, that include any of this process's workers (``local``)."""
 
-    def __init__(self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int) -> None:
+    def __init__(
+        self, mesh: MeshShape, local: range, blocks: Sequence[range], me: int, machines: Sequence[str] = ()
+    ) -> None:
         self.mesh = mesh
         self.local = local
         self._groups: dict[str, list[BlockGroup]] = {}
@@ -301,7 +303,7 @@ class LocalGroups:
             # All blocks must use the same group order, because exchanged tensors are identified only by position.
             groups = (mesh.group(axis, worker) for worker in local)
             members = sorted({g if isinstance(g, range) else tuple(g) for g in groups}, key=lambda group: group[0])
-            self._groups[axis] = [BlockGroup(group, local, blocks, me) for group in members]
+            self._groups[axis] = [BlockGroup(group, local, blocks, me, machines) for group in members]
             self._by[axis] = [
                 {mesh.place(axis, worker): worker - local[0] for worker in group if worker in local}
                 for group in members

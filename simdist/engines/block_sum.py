@@ -1,14 +1,18 @@
 """A sum over a process group whose ranks are spread over several processes (*blocks*).
 
-A large sum that every process needs takes two rounds, like a ring all-reduce: each process sums one slice of the
-elements, and then sends that slice to the others. Every element still follows the pairwise tree over the whole group
-(:mod:`simdist.engines.collective_ops`), so the result does not depend on the slices.
+A large sum that every process needs is computed like a ring all-reduce: each process sums one slice of the elements,
+and then sends that slice to the others. Processes on one machine first do so among themselves, so that the links
+between machines carry as much as if each had one process. Every element still follows the pairwise tree over the
+whole group (:mod:`simdist.engines.collective_ops`), so the result does not depend on the slices.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby, pairwise
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,14 +20,21 @@ from torch import Tensor
 from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees
 from simdist.engines.ipc.base import TensorSpec
 
-#: Bytes per process that slicing must save to be worth a second round.
+#: Bytes per process that slicing must save to be worth further rounds.
 MIN_SAVED_BYTES = 2**15
 
 
 class BlockGroup:
-    """A process group, split into the ranks that this process hosts and those that each other process hosts."""
+    """A process group, split into the ranks that this process hosts and those that each other process hosts.
 
-    def __init__(self, members: Sequence[int], local: range, blocks: Sequence[range], me: int) -> None:
+    Args:
+        machines: The machine of each process, if known.
+    """
+
+    def __init__(
+        self, members: Sequence[int], local: range, blocks: Sequence[range], me: int, machines: Sequence[str] = ()
+    ) -> None:
+        self.machines = machines
         self.size = len(members)
         self.me = me
         self.local = ranks_in_block(members, local)
@@ -47,6 +58,29 @@ def ranks_in_block(members: Sequence[int], block: range) -> range:
     return range(inside[0], inside[-1] + 1) if inside else range(0)
 
 
+class _Share(NamedTuple):
+    """The ranks whose sum a process holds at one level of a sliced sum, and the elements for which it does."""
+
+    ranks: range
+    elements: range
+
+    def intersect(self, upper: _Share) -> range:
+        """Return the elements that this share contributes to one of the next level."""
+        if self.ranks.start not in upper.ranks:
+            return range(0)
+        return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
+
+    def cut(self, x: Tensor, elements: range) -> Tensor:
+        """Return a view of some ``elements`` of ``x``, which holds those of this share."""
+        return x.narrow(0, elements.start - self.elements.start, len(elements))
+
+
+#: The share of each process, in order.
+_Level = dict[int, _Share]
+_Partial = Mapping[Subtree, Tensor]
+_Arrived = Mapping[int, Iterator[Tensor]]
+
+
 class BlockSum:
     """One sum of a process group, of which this process has added up its own ranks.
 
@@ -57,67 +91,122 @@ class BlockSum:
 
     Attributes:
         outgoing: The tensors to send to each other process in the next round.
-        incoming: The tensors to expect from each other process in the next round; empty once the sum is complete.
+        incoming: The tensors to expect from each other process in the next round.
+        is_complete: Whether no round remains. A process may have nothing to do in a round that others need.
     """
 
     def __init__(
         self,
         group: BlockGroup,
-        partial: Mapping[Subtree, Tensor],
+        partial: _Partial,
         dtype: torch.dtype,
         select: Callable[[Tensor, range], Tensor] | None = None,
     ) -> None:
         self._group = group
         self._dtype = dtype
-        sample = next(iter(partial.values()))
-        self._shape = sample.shape
-        self._subtrees = {block: group.list_subtrees(ranks) for block, ranks in group.others.items()}
-        self._slices = {} if select else self._assign_slices(sample, len(partial))
+        self._partial = partial
+        self.outgoing: dict[int, list[Tensor]] = {}
+        self.incoming: dict[int, list[TensorSpec]] = {}
+        self.is_complete = not group.others
+        if group.others:
+            levels = [] if select else _plan_levels(group, next(iter(partial.values())))
+            self._rounds = self._sum_slices(levels) if levels else self._sum_directly(select or (lambda x, ranks: x))
+            next(self._rounds)
 
-        def take(x: Tensor, block: int, ranks: range) -> Tensor:
-            if select:
-                return select(x, ranks)
-            return x.reshape(-1)[self._slices[block]] if self._slices else x
-
-        # A slice of a contiguous tensor is a view, so the messages take no memory of their own.
-        partial = {node: x.contiguous() for node, x in partial.items()} if self._slices else partial
-        self._partial = {node: take(x, group.me, group.local) for node, x in partial.items()}
-        self.outgoing = {b: [take(x, b, ranks) for x in partial.values()] for b, ranks in group.others.items()}
-        own = next(iter(self._partial.values()))
-        self.incoming = {block: [TensorSpec.of(own)] * len(nodes) for block, nodes in self._subtrees.items()}
-        self._total: Tensor | None = None
-
-    def _assign_slices(self, sample: Tensor, local_subtrees: int) -> dict[int, slice]:
-        """Return the elements that each process sums, or nothing if all of them should sum every element."""
-        count = len(self._subtrees) + 1
-        subtrees = local_subtrees + sum(map(len, self._subtrees.values()))
-        # All processes together send this many copies of the tensor.
-        direct = subtrees * (count - 1)
-        sliced = subtrees * (count - 1) / count + count - 1
-        if direct == sliced or (direct - sliced) * sample.nbytes < count * MIN_SAVED_BYTES:
-            return {}
-        blocks = sorted([self._group.me, *self._subtrees])
-        length = sample.numel()
-        return {block: slice(length * i // count, length * (i + 1) // count) for i, block in enumerate(blocks)}
-
-    def receive(self, arrived: Mapping[int, Iterator[Tensor]]) -> None:
+    def receive(self, arrived: _Arrived) -> None:
         """Take this round's tensors from those that ``arrived`` from each process, and prepare the next round."""
         self.outgoing = {}
         self.incoming = {}
-        if self._total is not None:
-            parts = [self._total if block == self._group.me else next(arrived[block]) for block in self._slices]
-            self._total = torch.cat(parts).reshape(self._shape)
-            return
-        self._partial |= {node: next(arrived[block]) for block, nodes in self._subtrees.items() for node in nodes}
-        total = self.total()
-        for block, part in self._slices.items():
-            if block != self._group.me:
-                self.outgoing[block] = [total]
-                self.incoming[block] = [replace(TensorSpec.of(total), shape=(part.stop - part.start,))]
+        try:
+            self._rounds.send(arrived)
+        except StopIteration:
+            self.is_complete = True
 
     def total(self) -> Tensor:
-        """Return the sum, or its selected part, once no more tensors are incoming."""
-        if self._total is None:
-            self._total = combine_subtree_sums(0, self._group.size, self._partial).to(self._dtype)
-            self._partial.clear()
-        return self._total
+        """Return the sum, or its selected part, once it is complete."""
+        # Leave the accumulation dtype here; the remaining arithmetic uses the run's dtype.
+        total = combine_subtree_sums(0, self._group.size, dict(self._partial)).to(self._dtype)
+        self._partial = {(0, self._group.size): total}
+        return total
+
+    def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived, None]:
+        group = self._group
+        own = {node: select(x, group.local) for node, x in self._partial.items()}
+        spec = TensorSpec.of(next(iter(own.values())))
+        for block, ranks in group.others.items():
+            self.outgoing[block] = [select(x, ranks) for x in self._partial.values()]
+            self.incoming[block] = [spec] * len(group.list_subtrees(ranks))
+        arrived = yield
+        remote = {node: next(arrived[b]) for b, ranks in group.others.items() for node in group.list_subtrees(ranks)}
+        self._partial = own | remote
+
+    def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
+        shape = next(iter(self._partial.values())).shape
+        # Slices of a contiguous tensor are views, so the messages take no memory of their own.
+        self._partial = {node: x.contiguous().view(-1) for node, x in self._partial.items()}
+        for lower, upper in pairwise(levels):
+            yield from self._reduce_scatter(lower, upper)
+        total = self.total()
+        for upper, lower in pairwise(reversed(levels)):
+            total = yield from self._all_gather(total, upper, lower)
+        self._partial = {(0, self._group.size): total.view(shape)}
+
+    def _reduce_scatter(self, lower: _Level, upper: _Level) -> Generator[None, _Arrived, None]:
+        """Replace the partial sums of this process's share in ``lower`` by those of its share in ``upper``."""
+        group = self._group
+        held = lower[group.me]
+        spec = TensorSpec.of(next(iter(self._partial.values())))
+        sources = {block: part for block, share in lower.items() if (part := share.intersect(upper[group.me]))}
+        for block in group.others:
+            if part := held.intersect(upper[block]):
+                self.outgoing[block] = [held.cut(x, part) for x in self._partial.values()]
+            if block in sources:
+                count = len(group.list_subtrees(lower[block].ranks))
+                self.incoming[block] = [replace(spec, shape=(len(sources[block]),))] * count
+        arrived = yield
+        pieces = defaultdict(list)
+        for block, part in sources.items():
+            for node in group.list_subtrees(lower[block].ranks):
+                pieces[node].append(held.cut(self._partial[node], part) if block == group.me else next(arrived[block]))
+        sums = {node: torch.cat(parts) if len(parts) > 1 else parts[0] for node, parts in pieces.items()}
+        self._partial = {node: combine_subtree_sums(*node, sums) for node in group.list_subtrees(upper[group.me].ranks)}
+
+    def _all_gather(self, total: Tensor, upper: _Level, lower: _Level) -> Generator[None, _Arrived, Tensor]:
+        """Return the elements of this process's share in ``lower``, given the ``total`` of its share in ``upper``."""
+        me = self._group.me
+        held = upper[me]
+        sources = {block: part for block, share in upper.items() if (part := lower[me].intersect(share))}
+        for block in self._group.others:
+            if part := lower[block].intersect(held):
+                self.outgoing[block] = [held.cut(total, part)]
+            if block in sources:
+                self.incoming[block] = [replace(TensorSpec.of(total), shape=(len(sources[block]),))]
+        arrived = yield
+        return torch.cat([held.cut(total, part) if b == me else next(arrived[b]) for b, part in sources.items()])
+
+
+def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
+    """Return the shares from single processes up to the whole group, or nothing if slices would not save enough."""
+    ranks = dict(sorted({group.me: group.local, **group.others}.items()))
+    count = len(ranks)
+    length = sample.numel()
+    subtrees = sum(len(group.list_subtrees(own)) for own in ranks.values())
+    # All processes together send this many copies of the tensor.
+    direct = subtrees * (count - 1)
+    sliced = subtrees * (count - 1) / count + count - 1
+    if length < count or direct == sliced or (direct - sliced) * sample.nbytes < count * MIN_SAVED_BYTES:
+        return []
+
+    def divide(teams: Sequence[Sequence[int]]) -> _Level:
+        return {
+            block: _Share(
+                range(ranks[team[0]].start, ranks[team[-1]].stop),
+                range(length * i // len(team), length * (i + 1) // len(team)),
+            )
+            for team in teams
+            for i, block in enumerate(team)
+        }
+
+    machines = [list(team) for _, team in groupby(ranks, group.machines.__getitem__)] if group.machines else []
+    within_machines = [divide(machines)] if 1 < len(machines) < count else []
+    return [divide([[block] for block in ranks]), *within_machines, divide([list(ranks)])]

@@ -91,7 +91,7 @@ class BlockResolver(Resolver):
         self.exchange = exchange
         self.wiring = wiring
         self.local = exchange.blocks[exchange.me]
-        self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
+        self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me, exchange.machines)
         self.memory = BlockMemory(mesh, lambda request: self.wiring.coder(request, self.step))
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
@@ -148,10 +148,10 @@ def exchange_collectives(
 ) -> dict[int, Iterator[Tensor]]:
     """Complete ``sums``, and return the tensors that arrive for ``parts``. All of these were issued together.
 
-    Each round takes one message per pair of processes, and only large sums need a second round.
+    Each round takes one message per pair of processes, and only large sums need more than one.
     """
     arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
-    while sums := [total for total in sums if total.incoming]:
+    while sums := [total for total in sums if not total.is_complete]:
         for total in sums:
             total.receive(arrived)
         arrived = _swap_tensors(exchange, sums, topic)

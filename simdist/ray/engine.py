@@ -78,8 +78,10 @@ class BlockActor(CheckpointActor):
         # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
         # self to outlive an error; otherwise peers would report a disconnect before the driver sees the cause.
         self.exchange = self._join(doors, secret)
+        hosts = [door.host for door in doors]
         if transport != "sockets" and isinstance(self.exchange, SocketExchange):
-            self.exchange = TorchExchange(self.exchange, transport, [door.host for door in doors])
+            self.exchange = TorchExchange(self.exchange, transport, hosts)
+        self.exchange.machines = hosts
         program = make_program()
         workers, resolver = self._workers(make_wiring(), seed)
         self.block = LockstepBlock(program, workers, resolver, make_hold() if make_hold else None)

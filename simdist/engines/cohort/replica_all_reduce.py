@@ -35,6 +35,7 @@ class ReplicaAllReduce:
         x: The local workers' inputs, ``[local replicas or 1, shards or 1, ...]``.
         replicas: The replicas of every process, from :func:`find_block_replicas`.
         me: Index of this process.
+        machines: The machine of each process, if known.
 
     Attributes:
         sums: The one sum across the processes.
@@ -42,7 +43,14 @@ class ReplicaAllReduce:
     """
 
     def __init__(
-        self, request: Reduce, x: Tensor, coder: RequestCodec, replicas: Sequence[range], me: int, shards: int
+        self,
+        request: Reduce,
+        x: Tensor,
+        coder: RequestCodec,
+        replicas: Sequence[range],
+        me: int,
+        shards: int,
+        machines: Sequence[str] = (),
     ) -> None:
         self._request = request
         self._coder = coder
@@ -51,7 +59,7 @@ class ReplicaAllReduce:
         values, sent = coder.contribution(x, GroupRanks(local, 2, 0))
         # Another process may store one value where this one stores several, so messages always have the full shape.
         values = values.expand(len(local), shards, *values.shape[2:])
-        group = BlockGroup(range(request.axis.size), local, replicas, me)
+        group = BlockGroup(range(request.axis.size), local, replicas, me, machines)
         partial = {
             (low, high): stacked_sum(values[low - local.start : high - local.start], 0)
             for low, high in group.list_subtrees(local)

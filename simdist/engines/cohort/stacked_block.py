@@ -71,7 +71,7 @@ class StackedBlockResolver(Resolver):
         self.local = exchange.blocks[exchange.me]
         self.shape = block_submesh(mesh, self.local)
         self.inside = StackedResolver(self.shape, wiring)
-        self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me)
+        self.groups = LocalGroups(mesh, self.local, exchange.blocks, exchange.me, exchange.machines)
         self._replicas = find_block_replicas(mesh, exchange.blocks)
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
@@ -112,7 +112,8 @@ class StackedBlockResolver(Resolver):
         if isinstance(x, LazyValue):
             x = x.materialize()
         if self._replicas is not None and isinstance(request, Reduce) and request.axis.name == "replicas":
-            return ReplicaAllReduce(request, x, coder, self._replicas, self.exchange.me, self.shape.shards)
+            me = self.exchange.me
+            return ReplicaAllReduce(request, x, coder, self._replicas, me, self.shape.shards, self.exchange.machines)
         requests = [replace(request, tensor=self._worker_slice(x, i)) for i in range(len(self.local))]
         return _CrossBlockCollective(self.groups.start_collective(requests, coder), request, (x.shape[0], x.shape[1]))
 

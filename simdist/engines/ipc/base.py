@@ -35,10 +35,12 @@ class Exchange(ABC):
     Attributes:
         blocks: The worker range of every block, contiguous and in order.
         me: Index of this block.
+        machines: The machine of every block; empty if that is unknown.
     """
 
     blocks: Sequence[range]
     me: int
+    machines: Sequence[str] = ()
 
     @abstractmethod
     def swap(

@@ -41,7 +41,7 @@ def test_it_matches_the_all_reduce_of_single_workers(codec, stored, sliced, monk
     ]
     sums = [part.sums[0] for part in parts]
     rounds = 0
-    while sums[0].incoming:
+    while not sums[0].is_complete:
         rounds += 1
         sent = [{b: other.outgoing[me] for b, other in enumerate(sums) if b != me} for me in range(len(sums))]
         for total, arrived in zip(sums, sent, strict=True):
