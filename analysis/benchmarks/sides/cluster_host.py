@@ -1,0 +1,162 @@
+"""One host of :mod:`.cluster`: a Ray node, of which the first also drives the run, or its ranks of a real gloo job."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import subprocess
+import sys
+import time
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+PORT = 6379
+#: Ray's head starts this many seconds before the other nodes at most.
+START_SECONDS = 120
+INT4 = "int4(bucket=64)"
+RECIPE: dict[str, Any] = {"lr": 0.02, "rank_fraction": 0.25, "form": "momentum", "factor_codec": INT4}
+TABLES = {
+    "groups": {"embedding": {"name": "touched_rows", "codec": INT4}, "head": {"name": "error_feedback", "codec": INT4}}
+}
+
+
+class StepTimer:
+    """The seconds and losses of the steps. After each, it waits until the parent has read the links' counters."""
+
+    def __init__(self, job: Namespace) -> None:
+        self._mark = Path(job.folder, "mark")
+        self._began = time.perf_counter()
+        self.results: dict[str, list[float]] = {"step_seconds": [], "losses": []}
+
+    def end_step(self, loss: float) -> None:
+        self.results["step_seconds"].append(time.perf_counter() - self._began)
+        self.results["losses"].append(loss)
+        self._mark.touch()
+        while self._mark.exists():
+            time.sleep(0.005)
+        self._began = time.perf_counter()
+
+
+def wait_for(path: Path, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while not path.exists():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{path.name} did not appear")
+        time.sleep(0.1)
+
+
+def run_ray_node(job: Namespace, host: int) -> Any:
+    """Join the cluster until the run has ended, and return its results on the first host."""
+    folder = Path(job.folder)
+    address = f"{os.environ['MASTER_ADDR']}:{PORT}"
+    os.environ["HOME"] = job.folder
+    (folder / "ray_bootstrap_config.yaml").write_text("{}")  # Ray then queries no cloud metadata service
+    if host:
+        wait_for(folder / "node-0", START_SECONDS)
+    role = ["--address", address] if host else ["--head", "--port", str(PORT), "--include-dashboard=false"]
+    own = ["--node-ip-address", f"10.77.0.{host + 1}", "--num-cpus", str(job.replicas * job.shards // job.hosts)]
+    command = [str(Path(sys.executable).with_name("ray")), "start", *role, *own, "--disable-usage-stats"]
+    subprocess.run([*command, "--object-store-memory", str(2**27)], stdout=sys.stderr, check=True)
+    (folder / f"node-{host}").touch()
+    if host:
+        wait_for(folder / "done", float("inf"))
+        return None
+    for node in range(job.hosts):
+        wait_for(folder / f"node-{node}", START_SECONDS)
+    os.chdir("/tmp/ray")
+    Path("work").mkdir()
+    os.chdir("work")
+    results = drive_run(job, address)
+    (folder / "done").touch()
+    return results
+
+
+def drive_run(job: Namespace, address: str) -> dict[str, list[float]]:
+    import simdist
+    from analysis.benchmarks.sides.work import BETAS, LR
+
+    width, depth, context, heads = map(int, job.model.split(","))
+    model = {"width": width, "depth": depth, "context": context, "heads": heads}
+    adamw = {"optimizer": {"name": "adamw", "lr": LR, "betas": BETAS, "weight_decay": 0.0}}
+    recipe = {"optimizer": {"name": "orth_dion", **RECIPE}, "compression": {"replicas": TABLES}}
+    settings = {
+        "steps": job.steps + 1,  # the last one also validates
+        "workload": {"name": "byte_gpt", **model, "batch": 1, "validation_batches": 1},
+        "mesh": {"replicas": job.replicas, "shards": job.shards},
+        "engine": {"name": "ray"},
+    }
+    timer = StepTimer(job)
+
+    def on_step(row: Any) -> None:
+        if row["step"] <= job.steps:
+            timer.end_step(row["train_loss"])
+
+    scenario = simdist.Scenario.from_dict(settings | (adamw if job.method == "adamw" else recipe))
+    simdist.run(scenario, ray_address=address, on_step=on_step, progress=False)
+    return timer.results
+
+
+def run_gloo_rank(job: Namespace, rank: int) -> dict[str, list[float]]:
+    """Train with DDP or FSDP2, and return the results of the first rank."""
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from analysis.benchmarks.sides.modules import Decoder
+    from analysis.benchmarks.sides.work import BETAS, LR, arguments, decoder
+    from simdist.optim import OrthDion
+
+    workers = job.replicas * job.shards
+    dist.init_process_group("gloo", rank=rank, world_size=workers)
+    task: Any = decoder(arguments(__doc__).parse_args(["--model", job.model, "--batch", "1"]))
+    model: Any = Decoder(task)
+    if job.shards > 1:
+        mesh = init_device_mesh("cpu", (job.replicas, job.shards), mesh_dim_names=("replicas", "shards"))
+        for unit in (*model.blocks, model):
+            fully_shard(unit, mesh=mesh)
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
+    optimizer: torch.optim.Optimizer = (
+        torch.optim.AdamW(model.parameters(), lr=LR, betas=BETAS, weight_decay=0.0)
+        if job.method == "adamw"
+        else OrthDion(model, replicas=model, compression=TABLES, **RECIPE)
+    )
+    timer = StepTimer(job)
+    for step in range(1, job.steps + 1):
+        loss = model(task.batch(rank, step)[0])
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        total = loss.detach()
+        dist.all_reduce(total)
+        if rank == 0:
+            timer.end_step(total.item() / workers)
+        dist.barrier()
+    dist.destroy_process_group()
+    return timer.results
+
+
+def run_gloo_ranks(job: Namespace, host: int) -> Any:
+    count = job.replicas * job.shards // job.hosts
+    first = host * count
+    for rank in range(first + 1, first + count):
+        multiprocessing.get_context("fork").Process(target=run_gloo_rank, args=(job, rank)).start()
+    return run_gloo_rank(job, first)
+
+
+def main() -> None:
+    if os.getpid() != 1:
+        # All processes of the host end with this one, and Ray's folder is the host's own.
+        inside = 'mkdir -p /tmp/ray && mount -t tmpfs none /tmp/ray && exec "$@"'
+        isolate = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", inside, "sh"]
+        os.execvp("unshare", [*isolate, sys.executable, *sys.argv])
+    job = Namespace(**json.loads(sys.argv[1]))
+    run = run_ray_node if job.runner == "ray" else run_gloo_ranks
+    print(json.dumps(run(job, int(os.environ["RANK"]))))
+
+
+if __name__ == "__main__":
+    main()
