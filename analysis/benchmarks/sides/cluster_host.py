@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 PORT = 6379
-#: Ray's head starts this many seconds before the other nodes at most.
+#: The longest wait for another host.
 START_SECONDS = 120
 INT4 = "int4(bucket=64)"
 RECIPE: dict[str, Any] = {"lr": 0.02, "rank_fraction": 0.25, "form": "momentum", "factor_codec": INT4}
@@ -98,8 +98,8 @@ def drive_run(job: Namespace, address: str) -> dict[str, list[float]]:
     return timer.results
 
 
-def run_gloo_rank(job: Namespace, rank: int) -> dict[str, list[float]]:
-    """Train with DDP or FSDP2, and return the results of the first rank."""
+def run_gloo_rank(job: Namespace, rank: int) -> None:
+    """Train with DDP or FSDP2, print the results once per host, and end the process."""
     import torch
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
@@ -135,16 +135,21 @@ def run_gloo_rank(job: Namespace, rank: int) -> dict[str, list[float]]:
         if rank == 0:
             timer.end_step(total.item() / workers)
         dist.barrier()
-    dist.destroy_process_group()
-    return timer.results
+    if rank % (workers // job.hosts) == 0:
+        print(json.dumps(timer.results), flush=True)
+    # A rank that left earlier would cut off the others' last messages, and gloo's own teardown can hang.
+    Path(job.folder, f"rank-{rank}").touch()
+    for other in range(workers):
+        wait_for(Path(job.folder, f"rank-{other}"), START_SECONDS)
+    os._exit(0)
 
 
-def run_gloo_ranks(job: Namespace, host: int) -> Any:
+def run_gloo_ranks(job: Namespace, host: int) -> None:
     count = job.replicas * job.shards // job.hosts
     first = host * count
     for rank in range(first + 1, first + count):
         multiprocessing.get_context("fork").Process(target=run_gloo_rank, args=(job, rank)).start()
-    return run_gloo_rank(job, first)
+    run_gloo_rank(job, first)
 
 
 def main() -> None:
@@ -154,8 +159,11 @@ def main() -> None:
         isolate = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", inside, "sh"]
         os.execvp("unshare", [*isolate, sys.executable, *sys.argv])
     job = Namespace(**json.loads(sys.argv[1]))
-    run = run_ray_node if job.runner == "ray" else run_gloo_ranks
-    print(json.dumps(run(job, int(os.environ["RANK"]))))
+    host = int(os.environ["RANK"])
+    if job.runner == "ray":
+        print(json.dumps(run_ray_node(job, host)))
+    else:
+        run_gloo_ranks(job, host)
 
 
 if __name__ == "__main__":
