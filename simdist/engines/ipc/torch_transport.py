@@ -88,7 +88,7 @@ class TorchExchange(Exchange):
         return listener, endpoint.port
 
     def _open_store(self, listener: socket.socket | None, port: int, timeout: timedelta) -> Any:
-        store: Any = dist.TCPStore  # type: ignore[attr-defined]
+        store: Any = dist.TCPStore  # type: ignore[attr-defined]  # public, but not exported to type checkers
         if listener is not None:
             # Without a socket of ours, the store would listen on all interfaces.
             options = {"wait_for_workers": False, "master_listen_fd": listener.detach(), "use_libuv": False}
