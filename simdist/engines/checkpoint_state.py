@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple, cast
 
 import torch
 
-from simdist.errors import InputError
+from simdist.errors import InputError, RunError
 from simdist.files.block_files import StoredBlock
 from simdist.program.state_serialization import CPU, PlainData, find_device
 
@@ -88,7 +88,7 @@ def load_plain_data(data: Archive, device: torch.device = CPU) -> Any:
     try:
         with data.open() if isinstance(data, StoredBlock) else io.BytesIO(data) as file:
             return torch.load(file, map_location=META if device == META else place, weights_only=True)
-    except torch.OutOfMemoryError:  # a RuntimeError, but the file is intact
+    except (torch.OutOfMemoryError, RunError):  # RuntimeErrors, but the memory or the download has failed
         raise
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
         # Omit torch's message, which recommends loading the file unsafely.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+import re
 import struct
 import zipfile
 from bisect import bisect_right
@@ -19,6 +20,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from simdist.errors import RunError
 
 BLOCK_FILE = "block-{}.pt"
 _PART_FILE = "part-{}.bin"
@@ -44,6 +47,11 @@ def digest_file(path: Path) -> FileDigest:
         while chunk := file.read(_READ_BYTES):
             digest.update(chunk)
         return FileDigest(file.tell(), digest.hexdigest())
+
+
+def is_part(name: str) -> bool:
+    """Return whether a file name, without its folder, is that of a part."""
+    return re.fullmatch(_PART_FILE.format("[0-9a-f]{64}"), name) is not None
 
 
 def _digest_bytes(data: memoryview) -> FileDigest:
@@ -90,6 +98,14 @@ class _ArchiveReader(io.RawIOBase):
         self._pieces.append((block.name, done, block.files[block.name].size - done))
         self._starts = [0, *accumulate(length for *_, length in self._pieces)]
         self._position = 0
+        self._failure: RunError | None = None
+
+    def close(self) -> None:
+        """Raise the error of a failed download again, which ``torch.load`` would report as a damaged archive."""
+        failure = None if self.closed else self._failure
+        super().close()
+        if failure is not None:
+            raise failure
 
     def readable(self) -> bool:
         return True
@@ -110,7 +126,11 @@ class _ArchiveReader(io.RawIOBase):
         target = memoryview(buffer)[: self._starts[index + 1] - self._position]
         if name in self._block.contents:
             count = len(target)
-            target[:] = memoryview(self._block.contents[name])[offset : offset + count]
+            try:
+                target[:] = memoryview(self._block.contents[name])[offset : offset + count]
+            except RunError as error:
+                self._failure = error
+                raise
         else:
             with (self._block.folder / name).open("rb") as file:
                 file.seek(offset)

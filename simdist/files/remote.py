@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from simdist.errors import InputError, RunError, SimdistError, suggest
-from simdist.files.block_files import digest_file
+from simdist.files.block_files import FileDigest, digest_file
 from simdist.files.import_trust import check_url_allowed
 from simdist.machine.tempdirs import locked_tempdir
 from simdist.url_redaction import MASK, URLS_VARIABLE, is_redacted, redact, redact_secrets, remember_url, restore_data
@@ -183,7 +183,7 @@ def download_temporary_copy(url: str) -> Iterator[Path]:
     remote = open_url_folder(url)
     with locked_tempdir() as folder:
         local = folder / "copy" / Path(remote.root.partition("?")[0]).name  # The extension identifies the format.
-        with _translate_errors(url, "read", InputError):
+        with translate_errors(url, "read", InputError):
             is_file = remote.store.isfile(remote.root)
             files = (
                 {remote.root: local} if is_file else {remote.path(name): local / name for name in remote.list_files()}
@@ -198,7 +198,7 @@ def download_temporary_copy(url: str) -> Iterator[Path]:
 
 
 @contextmanager
-def _translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterator[None]:
+def translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterator[None]:
     """Re-raise storage backend exceptions as the exception class ``kind``, with credentials redacted."""
     try:
         yield
@@ -212,7 +212,9 @@ def _translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterat
         ) from _safe_cause(error, url)
 
 
-def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> list[str]:
+def push(
+    folder: Path, url: str, *, mirror: bool = True, below: str = ".", uploaded: Mapping[str, FileDigest] = {}
+) -> list[str]:
     """Upload the changed files of a local folder to a URL and return their relative paths.
 
     Hidden files, such as partially written ones, are skipped.
@@ -220,13 +222,14 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
     Args:
         mirror: whether to delete previously uploaded files that no longer exist locally.
         below: the destination subfolder, relative to the URL.
+        uploaded: files that belong to the folder but exist only at the URL, by relative path.
 
     Raises:
         InputError: if the URL is invalid.
         RunError: if a write fails. Calling this function again resumes the upload.
     """
     remote = open_url_folder(url, below)
-    with _translate_errors(url, "written", RunError):
+    with translate_errors(url, "written", RunError):
         previous = remote.read_index()
         sizes = remote.list_files() if previous else {}
         current: dict[str, list[Any]] = {name: [*digest_file(folder / name)] for name in list_local_files(folder)}
@@ -235,6 +238,7 @@ def push(folder: Path, url: str, *, mirror: bool = True, below: str = ".") -> li
             return previous.get(name) == current[name] and name in sizes and sizes[name] in (None, current[name][0])
 
         changed = sorted((name for name in current if not is_there(name)), key=lambda name: (_upload_order(name), name))
+        current |= {name: [*digest] for name, digest in uploaded.items()}
         removed = [name for name in previous if name not in current and name in sizes] if mirror else []
         if not changed and not removed:
             return []
@@ -261,7 +265,7 @@ def push_file(file: Path, url: str, *, below: str = ".") -> None:
         RunError: if the write fails.
     """
     remote = open_url_folder(url, below)
-    with _translate_errors(url, "written", RunError):
+    with translate_errors(url, "written", RunError):
         remote.upload(file, remote.root)
 
 
@@ -277,7 +281,7 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
         InputError: if the URL is invalid, unreadable or empty.
     """
     remote = open_url_folder(url, below)
-    with _translate_errors(url, "read", InputError):
+    with translate_errors(url, "read", InputError):
         names = [name for name in remote.list_files() if name.rpartition("/")[2] not in (INDEX_FILE, OWNER_FILE)]
         if not names:
             raise InputError(f"got the URL {url!r}, which is empty; expected a run or sweep folder")
@@ -307,7 +311,7 @@ def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
         InputError: if the URL is not writable, or is not empty and not a sweep being resumed.
     """
     remote = open_url_folder(url)
-    with _translate_errors(url, "used", InputError):
+    with translate_errors(url, "used", InputError):
         existing = remote.list_files()
         resumable = kind == "sweep" and "sweep.yaml" in existing
         if not set(existing) <= {INDEX_FILE, OWNER_FILE} and not resumable:
@@ -332,9 +336,14 @@ def take_ownership(url: str) -> None:
         InputError: if the URL is not writable.
     """
     remote = open_url_folder(url)
-    with _translate_errors(url, "used", InputError):
+    with translate_errors(url, "used", InputError):
         _owner_tokens[redact(url)] = uuid.uuid4().hex
         remote.write_bytes(remote.path(OWNER_FILE), _owner_tokens[redact(url)].encode())
+
+
+def get_owner_token(url: str) -> str | None:
+    """Return the token with which this process has marked itself as the URL's writer, if it has."""
+    return _owner_tokens.get(redact(url))
 
 
 def check_ownership(url: str) -> None:
@@ -346,7 +355,7 @@ def check_ownership(url: str) -> None:
     if redact(url) not in _owner_tokens:
         return
     remote = open_url_folder(url)
-    with _translate_errors(url, "read", RunError):
+    with translate_errors(url, "read", RunError):
         remote.store.invalidate_cache()
         try:
             token = remote.store.cat_file(remote.path(OWNER_FILE))

@@ -1,13 +1,14 @@
 """Transfer of worker states between Ray actors and a checkpoint's folder, of which the driver holds one chunk at most.
 
-An actor that sees the folder writes and reads its files itself. The files of any other pass through the driver.
+An actor that sees the folder, or the URL that it is uploaded to, writes and reads its tensors itself. The files of any
+other pass through the driver.
 """
 
 from __future__ import annotations
 
 import errno
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import ChainMap, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
@@ -15,7 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.errors import RunError
 from simdist.files.block_files import StoredBlock, digest_file, split_block, write_new_file
+from simdist.files.remote_parts import RemoteFolder, RemoteParts, find_remote_folder
 from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 from simdist.ray.file_transfer import CHUNK_BYTES, iter_file_chunks
 from simdist.ray.shared_folder import is_shared, mark_folder
@@ -30,6 +33,8 @@ class CheckpointActor(Actor):
     def __init__(self) -> None:
         self._unwritten: dict[str, memoryview] = {}
         self._received: dict[str, bytearray] = {}
+        #: Whether this process reaches the run's URL. It tries once, because a failure can take minutes.
+        self._has_url: bool | None = None
 
     def write_block(self, marker: Path, number: int, *arguments: Any) -> StoredBlock | WorkerFailure | OSError:
         """Store ``save(*arguments)`` in the marked folder, or keep its files for :meth:`read_chunk`."""
@@ -47,6 +52,20 @@ class CheckpointActor(Actor):
             return error
         return block
 
+    def upload_parts(self, remote: RemoteFolder, names: Sequence[str]) -> bool:
+        """Store parts that :meth:`write_block` could not write in ``remote``, and return whether that succeeded."""
+        if self._reaches(remote):
+            try:
+                remote.write({name: self._unwritten[name] for name in names})
+            except RunError:
+                self._has_url = False
+        return self._reaches(remote)
+
+    def _reaches(self, remote: RemoteFolder) -> bool:
+        if self._has_url is None:
+            self._has_url = remote.is_reachable()
+        return self._has_url
+
     def read_chunk(self, name: str, offset: int) -> bytes:
         """Return a chunk of a file that :meth:`write_block` could not write."""
         return bytes(self._unwritten[name][offset : offset + CHUNK_BYTES])
@@ -59,9 +78,12 @@ class CheckpointActor(Actor):
         """Return the files of ``blocks`` that this node cannot read, or that have other contents here."""
         files = {block.folder / name: digest for block in blocks for name, digest in block.files.items()}
         missing = set(files)
-        for path, digest in files.items():
+        for block in blocks:
+            if isinstance(block.contents, RemoteParts) and self._reaches(block.contents.folder):
+                missing -= {block.folder / name for name in block.contents}
+        for path in list(missing):
             with suppress(OSError):
-                if digest_file(path) == digest:
+                if digest_file(path) == files[path]:
                     missing.remove(path)
         return sorted(missing)
 
@@ -73,9 +95,14 @@ class CheckpointActor(Actor):
         """Call ``restore(archives, *arguments)``, given stored blocks or references to archives in the object store."""
         import ray
 
-        contents = self._received
+        received: Any = self._received
         self._received = {}
-        archives = [replace(one, contents=contents) if isinstance(one, StoredBlock) else ray.get(one) for one in blocks]
+        archives = [
+            replace(one, contents=ChainMap(received, one.contents))  # type: ignore[arg-type]
+            if isinstance(one, StoredBlock)
+            else ray.get(one)
+            for one in blocks
+        ]
         return self.restore(archives, *arguments)
 
 
@@ -94,6 +121,8 @@ def write_states(
     for actor, (_, address) in enumerate(group.call("node")):
         by_machine[address].append(actor)
     blocks: dict[int, StoredBlock] = {}
+    remote = find_remote_folder(folder)
+    uploaded: set[str] = set()
     with mark_folder(folder) as marker:
         # An archive is a copy of an actor's state, so a machine makes one at a time.
         for turn in zip_longest(*by_machine.values()):
@@ -103,16 +132,38 @@ def write_states(
                 if isinstance(result, OSError):
                     raise result
                 blocks[actor] = result
-                _fetch_unwritten(group, actor, result)
+            if remote is not None:
+                uploaded |= _upload_parts(group, {actor: blocks[actor] for actor in actors}, remote, uploaded)
+            for actor in actors:
+                _fetch_unwritten(group, actor, blocks[actor], uploaded)
     return [(workers, blocks[actor]) for actor, workers in enumerate(group.blocks)]
 
 
-def _fetch_unwritten(group: ActorGroup, actor: int, block: StoredBlock) -> None:
+def _upload_parts(
+    group: ActorGroup, blocks: Mapping[int, StoredBlock], remote: RemoteFolder, uploaded: Collection[str]
+) -> set[str]:
+    """Divide the unwritten parts evenly among the actors that hold them, and return those that they have uploaded."""
+    holders = defaultdict(list)
+    for actor, block in blocks.items():
+        for _, name in block.parts:
+            if name not in uploaded and not (block.folder / name).exists():
+                holders[name].append(actor)
+    shares: dict[int, list[str]] = defaultdict(list)
+    for name, actors in holders.items():
+        shares[min(actors, key=lambda actor: len(shares.get(actor, ())))].append(name)
+    calls = [group.submit_one(actor, "upload_parts", remote, names) for actor, names in shares.items()]
+    results = zip(shares.values(), group.wait_for(calls, list(shares)), strict=True)
+    return {name for names, succeeded in results if succeeded for name in names}
+
+
+def _fetch_unwritten(group: ActorGroup, actor: int, block: StoredBlock, uploaded: Collection[str]) -> None:
     def iter_chunks(name: str, size: int) -> Iterator[bytes]:
         for offset in range(0, size, CHUNK_BYTES):
             yield group.call_one(actor, "read_chunk", name, offset)
 
     for name, (size, _) in block.files.items():
+        if name in uploaded:
+            continue
         path = block.folder / name
         write_new_file(path, iter_chunks(name, size))
         if path.stat().st_size != size:
@@ -137,8 +188,18 @@ def restore_states(group: ActorGroup, parts: Sequence[SerializedBlock], *argumen
     for actor, paths in enumerate(answers):
         for path in paths:
             lacking[path].append(actor)
+    owners = {block.folder / name: block for blocks in stored for block in blocks for name in block.files}
     for path, actors in lacking.items():
-        for name, chunk in iter_file_chunks(path, path.name):
+        for name, chunk in _iter_chunks(owners[path], path.name):
             reference = ray.put(chunk)
             group.wait_for([group.submit_one(actor, "append_chunk", name, reference) for actor in actors], actors)
     return group.wait_for([group.submit_one(i, "restore_blocks", own, *arguments) for i, own in enumerate(needed)])
+
+
+def _iter_chunks(block: StoredBlock, name: str) -> Iterator[tuple[str, bytes]]:
+    if name not in block.contents:
+        yield from iter_file_chunks(block.folder / name, name)
+        return
+    data = block.contents[name]
+    for offset in range(0, len(data), CHUNK_BYTES):
+        yield name, bytes(data[offset : offset + CHUNK_BYTES])

@@ -2,16 +2,22 @@
 
 import errno
 from collections import Counter
+from functools import partial
 
 import pytest
 import ray
 import torch
 
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock
+from simdist.errors import RunError
 from simdist.files import block_files
+from simdist.files.remote_parts import RemoteFolder
 from simdist.ray import checkpoint_transfer, file_transfer
 from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 from simdist.ray.shared_folder import is_shared, mark_folder
+from simdist.results.io.checkpoints import CheckpointManager, RunHistory
+from simdist.results.io.operation_log import ProgramFile
+from simdist.results.io.staging import open_output, open_results
 
 CHUNK_BYTES = 1500
 SHARED = torch.arange(1000.0)
@@ -89,6 +95,57 @@ def test_files_pass_through_the_driver_only_if_actors_cannot_reach_them(tmp_path
     torch.testing.assert_close(results[1][1][1].states, [[SHARED, SHARED + 3]])
     assert resuming.relayed[2] == (0 if shared else sizes["block-2.pt"] + 2 * 4000)
     assert not any(actor._received for actor in resuming.actors)
+
+
+def save_to_url(url, group, steps):
+    with open_output(url, "run") as place:
+        manager = CheckpointManager(place.local_folder, {}, {}, keep=1)
+        for step in steps:
+            manager.write(step, {}, 0.0, partial(write_states, group), RunHistory([], [], ProgramFile()))
+            place.publish(place.local_folder)
+
+
+def restore_from_url(url, group):
+    with open_results(url, checkpoints=True, parts=False) as place:
+        assert not [*place.local_folder.rglob("part-*")]
+        checkpoint = CheckpointManager(place.local_folder, {}, {}, keep=1).latest(print)
+        return checkpoint and restore_states(group, [SerializedBlock(*pair) for pair in checkpoint.blocks], 7)
+
+
+@pytest.mark.parametrize("reachable", [True, False])
+def test_tensors_pass_through_the_driver_only_if_actors_cannot_reach_the_url(tmp_path, monkeypatch, reachable):
+    monkeypatch.setattr(checkpoint_transfer, "is_shared", lambda marker: False)
+    if not reachable:
+        monkeypatch.setattr(RemoteFolder, "is_reachable", lambda self: False)
+    saving = LocalGroup(range(2), range(2, 3), range(3, 4))
+    save_to_url(tmp_path.as_uri(), saving, [1, 2])
+    files = [path for path in tmp_path.glob("checkpoints/*/*") if path.name.startswith(("part", "block"))]
+    assert Counter(path.parent.name for path in files) == {"step-00000002": 3 + 1 + 4}
+    own_bytes = sum(path.stat().st_size for path in files if path.suffix == ".pt")
+    assert saving.relayed.total() == 2 * (own_bytes + (0 if reachable else 5 * 4000))
+
+    resuming = LocalGroup(range(4))
+    ((_, blocks),) = restore_from_url(tmp_path.as_uri(), resuming)
+    states = [state for block in blocks for state in block.states]
+    torch.testing.assert_close(states, [[SHARED, SHARED + 1 + worker] for worker in range(4)])
+    assert resuming.relayed.total() == (0 if reachable else 5 * 4000)
+    assert all(path.exists() for path in files)
+
+
+def test_a_damaged_part_at_the_url_is_never_restored(tmp_path, monkeypatch):
+    save_to_url(tmp_path.as_uri(), LocalGroup(range(1)), [1])
+    part = next(tmp_path.rglob("part-*"))
+    part.write_bytes(bytes(4000))
+    with pytest.raises(RunError, match=part.name):
+        restore_from_url(tmp_path.as_uri(), LocalGroup(range(1)))
+    part.unlink()
+    assert restore_from_url(tmp_path.as_uri(), LocalGroup(range(1))) is None
+
+
+def test_a_url_is_reachable_only_with_the_drivers_token(tmp_path):
+    (tmp_path / ".simdist-owner").write_text("ours")
+    urls = [(tmp_path, "ours"), (tmp_path, "theirs"), (tmp_path / "absent", "ours")]
+    assert [RemoteFolder(path.as_uri(), token, ".").is_reachable() for path, token in urls] == [True, False, False]
 
 
 def test_converted_states_are_restored_from_memory():

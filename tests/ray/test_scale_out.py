@@ -37,6 +37,19 @@ def pause(row):
 simdist.run("scenario.yaml", "/tmp/ray/run", settings={"engine.name": "ray"}, ray_address=sys.argv[1], on_step=pause)
 """
 
+#: Code for a driver whose staging folder no node sees, and which fails if it has to store a part.
+WITHOUT_RELAY = """
+import tempfile
+from simdist.ray import checkpoint_transfer
+
+def write_own_file(path, chunks, write=checkpoint_transfer.write_new_file):
+    assert not path.name.startswith("part-")
+    write(path, chunks)
+
+tempfile.tempdir = "/tmp/ray"
+checkpoint_transfer.write_new_file = write_own_file
+"""
+
 
 def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     (tmp_path / "scenario.yaml").write_text(SCENARIO)
@@ -63,3 +76,26 @@ def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     inline = simdist.run(tmp_path / "scenario.yaml", progress=False).summary
     assert len(summary["recoveries"]) == 1
     assert [summary[key] == inline[key] for key in ("params_sha256", "ledger_sha256")] == [True, True]
+
+
+def test_actors_store_their_tensors_at_the_url(tmp_path):
+    (tmp_path / "work").mkdir()
+    (tmp_path / "work" / "scenario.yaml").write_text(SCENARIO + "schedule: {name: diloco, every: 4}")
+    store = tmp_path / "store"
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(2, Path(folder)) as (head, node):
+        address = f"{head.address}:{PORT}"
+        head.ray("--head", "--port", str(PORT), "--include-dashboard=false", cpus=0)
+        node.ray("--address", address, cpus=2)
+        common = ("--engine", "ray", "--ray-address", address)
+        commands = [
+            ("run", "scenario.yaml", "--out", store.as_uri(), *common),
+            ("resume", store.as_uri(), "--set", "steps=8", *common),
+        ]
+        for command in commands:
+            with head.simdist(*command, cwd=tmp_path / "work", before=WITHOUT_RELAY) as running:
+                output = running.communicate(timeout=300)[0]
+            assert running.returncode == 0, output
+    assert "resuming after step 4" in output
+    inline = simdist.run(tmp_path / "work" / "scenario.yaml", settings={"steps": 8}, progress=False).summary
+    assert json.loads((store / "summary.json").read_text())["params_sha256"] == inline["params_sha256"]
+    assert {path.parent.name for path in store.rglob("part-*")} == {"step-00000006", "step-00000008"}

@@ -179,7 +179,7 @@ def resume(
     from simdist.scenario.loading import parse_set
 
     with (
-        open_results(run, print_notice, checkpoints=True) as place,
+        open_results(run, print_notice, checkpoints=True, parts=ray_address is None) as place,
         block_bundled_imports(place.local_folder, trusted=trust),
     ):
         resumed = resume_run(

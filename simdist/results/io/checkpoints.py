@@ -20,13 +20,14 @@ import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
 from simdist.errors import InputError
-from simdist.files.block_files import BLOCK_FILE, FileDigest, StoredBlock, digest_file
+from simdist.files.block_files import BLOCK_FILE, FileDigest, StoredBlock, digest_file, is_part
+from simdist.files.remote_parts import RemoteParts, find_remote_folder, link_folder
 from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
 from simdist.results.io.operation_log import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
@@ -146,7 +147,7 @@ class CheckpointManager:
         for stale in self.folder.glob(f".step-*{TEMP_SUFFIX}"):
             remove_path(stale)
         target = self.folder / f"step-{step:08d}"
-        with atomic_folder(target) as draft:
+        with atomic_folder(target) as draft, link_folder(draft, find_remote_folder(target)):
             write_steps(draft / "steps.parquet", recorded.steps)
             write_diagnostics(draft / "diagnostics.parquet", recorded.diagnostics)
             write_program(draft / "program.json", recorded.program)
@@ -210,13 +211,23 @@ class CheckpointManager:
 
     def _read(self, folder: Path) -> Checkpoint:
         manifest = _read_manifest(folder)
+        remote = find_remote_folder(folder)
+        absent = [name for name in manifest["files"] if is_part(name) and not (folder / name).exists()]
+        sizes = remote.list_sizes() if remote and absent else {}
+        uploaded = {}
         for name, (size, digest) in manifest["files"].items():
             path = folder / name
             got = digest_file(path) if path.is_file() else None
+            if got is None and is_part(name) and sizes.get(name, -1) in (size, None):
+                uploaded[name] = FileDigest(size, digest)  # whoever reads it checks its hash
+                continue
             if got != (size, digest):
                 problem = "is missing" if got is None else f"has {got[0]} bytes and a different hash"
                 raise CorruptCheckpointError(f"it is corrupt: {name} {problem}; expected {size} bytes")
         blocks = _list_blocks(folder, manifest)
+        if remote and uploaded:
+            contents = RemoteParts(remote, uploaded)
+            blocks = [(workers, replace(block, contents=contents)) for workers, block in blocks]
         try:
             recorded = RunHistory(
                 read_rows(folder / "steps.parquet"),

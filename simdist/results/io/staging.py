@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Literal
 
 from simdist.errors import InputError, RunError, SimdistError
+from simdist.files.block_files import is_part
 from simdist.files.remote import check_ownership, claim_url, get_basename, is_url, pull, push, push_file, take_ownership
+from simdist.files.remote_parts import describe_owned_url, link_folder, list_remote_parts
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
 from simdist.results.io.model_files import WEIGHTS_PATH
 from simdist.results.io.output_folder import detect_folder_kind
@@ -90,7 +92,7 @@ class OutputLocation:
         for name in sorted(self._pending):
             here = self.folder / name
             if here.is_dir():
-                push(here, self.url, mirror=mirror, below=name)
+                push(here, self.url, mirror=mirror, below=name, uploaded=list_remote_parts(here))
             elif here.is_file():
                 push_file(here, self.url, below=name)
             self._pending.discard(name)
@@ -143,7 +145,7 @@ def open_output(
 
 @contextmanager
 def open_results(
-    where: str, tell: Callable[[str], None] = lambda text: None, *, checkpoints: bool = False
+    where: str, tell: Callable[[str], None] = lambda text: None, *, checkpoints: bool = False, parts: bool = True
 ) -> Iterator[OutputLocation]:
     """Yield a local copy of existing results at a URL, and upload changes on exit; a folder is used in place.
 
@@ -151,6 +153,7 @@ def open_results(
         where: a folder or a URL.
         tell: callback for messages to the user.
         checkpoints: also download checkpoints and model weights, and mirror local deletions to the URL.
+        parts: whether that includes the large tensors of checkpoints, which are otherwise read from the URL on demand.
 
     Raises:
         InputError: if the URL is unreadable or empty.
@@ -163,8 +166,11 @@ def open_results(
     def holds_weights(name: str) -> bool:
         return "checkpoints" in name.split("/") or f"/{name}".endswith(f"/{WEIGHTS_PATH}")
 
+    def is_wanted(name: str) -> bool:
+        return not holds_weights(name) or (checkpoints and (parts or not is_part(name.rpartition("/")[2])))
+
     def prepare(folder: Path) -> None:
-        pull(where, folder, lambda name: checkpoints or not holds_weights(name))
+        pull(where, folder, is_wanted)
         if checkpoints:  # the run will be resumed, so become the URL's writer
             take_ownership(where)
 
@@ -223,7 +229,9 @@ def _staged(
 
         prepare(location.local_folder)
         try:
-            yield location
+            # A sweep copies checkpoints between its runs, so they must be whole on its disk.
+            with link_folder(location.local_folder, describe_owned_url(url) if wholly else None):
+                yield location
         except BaseException as error:
             failure = land()
             if isinstance(error, (SimdistError, KeyboardInterrupt)):
