@@ -24,8 +24,7 @@ class TouchedRows(Compression):
     """Lossless for untied embeddings: averages only the rows in which some replica's gradient is not zero.
 
     The replicas all-gather one bit per row, and then all-reduce the union of their rows. It applies to parameters with
-    the role ``embedding``. A tied head touches every row, so that nothing is saved. With both replicas and shards,
-    workers leave lockstep, because each shard has another number of rows.
+    the role ``embedding``. A tied head touches every row, so that nothing is saved.
 
     Paper: None.
 

@@ -1,13 +1,14 @@
 """Tensor-free descriptors of compute and communication requests, used for byte accounting and timing.
 
 A wave is a set of requests that a worker issues together. A synchronous training step is recorded as ``StepOps``, a
-tuple of waves that is identical on all workers. Timing needs no tensors, so a recorded run can be re-simulated under
+tuple of waves that describes all workers. Timing needs no tensors, so a recorded run can be re-simulated under
 any network.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from simdist.compute_types import GradientReadiness, PassOperators, Scope
@@ -68,6 +69,8 @@ class CollectiveOp:
         then: the second collective of a two-stage reduction. Set only in the logs of asynchronous runs; synchronous
             steps list it as a separate, later operation.
         scope: as for :class:`ComputeOp`.
+        by_group: if the process groups of a synchronous step send different sizes, the collective of each, in the order
+            of their first workers. The other fields then describe the largest.
     """
 
     op: str
@@ -83,6 +86,18 @@ class CollectiveOp:
     number_bytes: int = 0
     then: CollectiveOp | None = None
     scope: Scope | None = None
+    by_group: tuple[CollectiveOp, ...] = ()
+
+    def select_group(self, index: int) -> CollectiveOp:
+        """Return the collective as the process group ``index`` of its axis issues it."""
+        return self.by_group[index] if self.by_group else self
+
+
+def join_groups(ops: Sequence[CollectiveOp]) -> CollectiveOp:
+    """Return the collective of a whole axis, given that of each of its process groups."""
+    if ops.count(ops[0]) == len(ops):
+        return ops[0]
+    return replace(max(ops, key=lambda op: op.payload_bytes), by_group=tuple(ops))
 
 
 @dataclass(frozen=True)
@@ -165,6 +180,11 @@ class ReceiveOp:
 
 WaveOps: TypeAlias = "tuple[CollectiveOp | ComputeOp | SleepOp | SendOp | ReceiveOp, ...]"
 StepOps: TypeAlias = "tuple[WaveOps, ...]"
+
+
+def has_unequal_groups(step: StepOps) -> bool:
+    """Return whether the size of any collective of a step differs between its process groups."""
+    return any(isinstance(op, CollectiveOp) and op.by_group for wave in step for op in wave)
 
 
 def split_wave_stages(wave: WaveOps) -> StepOps:

@@ -14,13 +14,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from simdist.codecs import Payload, payload_bytes
-from simdist.communication.descriptors import CollectiveOp
+from simdist.communication.descriptors import CollectiveOp, join_groups
 from simdist.engines.block_memory import FlatParts, RunningSum
 from simdist.engines.block_sum import BlockGroup, BlockSum
 from simdist.engines.codec_costs import PayloadSize
@@ -44,7 +46,7 @@ class BlockCollective(ABC):
     def __init__(
         self,
         requests: Sequence[Any],
-        local: range,
+        local: Sequence[int],
         groups: Sequence[BlockGroup],
         by: Callable[[int, int], int],
         coder: RequestCodec,
@@ -60,9 +62,9 @@ class BlockCollective(ABC):
         self.incoming: dict[int, list[TensorSpec]] = defaultdict(list)
         self.sums: list[BlockSum] = []
         self.ops: tuple[CollectiveOp, ...] = ()
-        shape = self.first.tensor.shape
+        size = _get_size(self.first)
         for position, request in enumerate(requests):
-            if request.tensor.shape != shape or request.tensor.dtype != self.dtype:
+            if _get_size(request) != size:
                 raise ProgramError(
                     f"worker {local[0]} requested {format_request(self.first)} but worker {local[position]} requested "
                     f"{format_request(request)}; expected equal shapes and dtypes: pad uneven shards"
@@ -275,6 +277,11 @@ class BlockBroadcast(BlockCollective):
         return result
 
 
+def _get_size(request: Collective) -> tuple[object, ...]:
+    """Return what the ranks of a process group must agree on. The label has the cost of encoding packed payloads."""
+    return request.tensor.shape, request.tensor.dtype, request.label
+
+
 def _dense(x: Tensor) -> Tensor:
     """Return a contiguous copy with its own storage."""
     return x.clone(memory_format=torch.contiguous_format)
@@ -287,6 +294,38 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
     AllToAll: BlockAllToAll,
     Broadcast: BlockBroadcast,
 }
+
+
+class UnequalCollective:
+    """One collective call whose size differs between process groups, executed separately for each.
+
+    Args:
+        parts: By the index of each local group on the axis, its collective and its workers' positions in the block.
+        count: The number of groups on the axis.
+
+    Attributes:
+        ops: The records of the collective. The first local group stands in for those of other processes.
+    """
+
+    def __init__(self, parts: dict[int, tuple[BlockCollective, Sequence[int]]], count: int) -> None:
+        self._parts = list(parts.values())
+        self.outgoing: dict[int, list[Tensor]] = defaultdict(list)
+        self.incoming: dict[int, list[TensorSpec]] = defaultdict(list)
+        self.sums = [total for part, _ in self._parts for total in part.sums]
+        for part, _ in self._parts:
+            for block, tensors in part.outgoing.items():
+                self.outgoing[block] += tensors
+            for block, specs in part.incoming.items():
+                self.incoming[block] += specs
+        by_group = [parts.get(index, self._parts[0])[0].ops for index in range(count)]
+        self.ops = tuple(map(join_groups, zip(*by_group, strict=True)))
+
+    def answers(self, arrived: dict[int, Iterator[Tensor]]) -> list[Tensor]:
+        """See :meth:`BlockCollective.answers`."""
+        outputs: dict[int, Tensor] = {}
+        for part, positions in self._parts:
+            outputs.update(zip(positions, part.answers(arrived), strict=True))
+        return [outputs[position] for position in range(len(outputs))]
 
 
 class LocalGroups:
@@ -309,14 +348,36 @@ class LocalGroups:
                 for group in members
             ]
 
-    def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
+    def start_collective(
+        self, requests: Sequence[Collective], coder: RequestCodec
+    ) -> BlockCollective | UnequalCollective:
         """Start one collective, given each local worker's request in worker order."""
         axis = requests[0].axis.name
         if axis not in self._by:
             raise ProgramError(f"got a collective on the subgroup {axis}; expected a schedule with uniform = False")
         by = self._by[axis]
         kind = BlockPartsGather if isinstance(requests[0].tensor, FlatParts) else BLOCK_COLLECTIVES[type(requests[0])]
-        part: BlockCollective = kind(
-            requests, self.local, self._groups[axis], lambda number, place: by[number][place], coder
-        )
-        return part
+        groups = self._groups[axis]
+        sizes = list(map(_get_size, requests))
+        if sizes.count(sizes[0]) == len(sizes):
+            part: BlockCollective = kind(requests, self.local, groups, lambda number, place: by[number][place], coder)
+            return part
+
+        def start_group(group: BlockGroup, positions: Sequence[int]) -> BlockCollective:
+            own = [requests[position] for position in positions]
+            workers = [self.local[position] for position in positions]
+            part: BlockCollective = kind(
+                own, workers, [group], lambda _, place: place - group.local[0], replace(coder, request=own[0])
+            )
+            return part
+
+        members = [list(places.values()) for places in by]
+        parts = [(start_group(group, positions), positions) for group, positions in zip(groups, members, strict=True)]
+        indices = find_group_indices(self.mesh, axis, self.local)
+        return UnequalCollective(dict(zip(indices, parts, strict=True)), self.mesh.workers // groups[0].size)
+
+
+@lru_cache(maxsize=1024)
+def find_group_indices(mesh: MeshShape, axis: str, workers: range) -> tuple[int, ...]:
+    """Return the indices of the process groups along ``axis`` that include any of ``workers``."""
+    return tuple(index for index, group in enumerate(mesh.list_groups(axis)) if any(map(workers.__contains__, group)))

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from itertools import zip_longest
 from operator import attrgetter
 from typing import Any, Protocol, get_args
 
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
-from simdist.engines.block_collectives import BlockCollective, LocalGroups
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps, join_groups
+from simdist.engines.block_collectives import BlockCollective, LocalGroups, UnequalCollective, find_group_indices
 from simdist.engines.block_memory import BlockMemory
 from simdist.engines.block_sum import BlockSum
 from simdist.engines.checkpoint_state import Archive, SavedBlock, StateForm, select_saved_states
@@ -96,7 +96,7 @@ class BlockResolver(Resolver):
 
     def resolve(self, waves: Sequence[Wave]) -> tuple[list[tuple[Any, ...]], StepOps]:
         self.memory.clear()
-        items: list[BlockCollective | None] = []
+        items: list[BlockCollective | UnequalCollective | None] = []
         ops: list[Sequence[CollectiveOp | ComputeOp | SleepOp]] = []
         for requests in self._align_requests(waves):
             first = requests[0]
@@ -121,8 +121,7 @@ class BlockResolver(Resolver):
         """Check that all workers issued the same requests, and regroup them by request instead of by worker."""
         first = waves[0]
         for position, wave in enumerate(waves):
-            signatures = [_signature(request) for request in wave]
-            if signatures != [_signature(request) for request in first]:
+            if not _are_alike(wave, first):
                 raise ProgramError(
                     f"workers of a lockstep program must issue the same requests: worker {self.local[0]} requested "
                     f"[{'; '.join(map(format_request, first))}], worker {self.local[position]} requested "
@@ -196,6 +195,45 @@ _SIGNATURE_GETTERS = {kind: _signature_getter(kind) for kind in get_args(Request
 def _signature(request: Request) -> tuple[Any, ...]:
     kind = type(request)
     return (kind, *_SIGNATURE_GETTERS[kind](request))
+
+
+def _are_alike(wave: Wave, other: Wave) -> bool:
+    """Return whether two workers' requests differ at most in the sizes of collectives, and their cost of encoding."""
+    if list(map(_signature, wave)) == list(map(_signature, other)):
+        return True
+    return [_signature(_omit_costs(one)) for one in wave] == [_signature(_omit_costs(one)) for one in other]
+
+
+def _omit_costs(request: Request) -> Request:
+    if not isinstance(request, COLLECTIVES):
+        return request
+    return replace(request, label=replace(request.label, encode=None, decode=None))
+
+
+def join_block_steps(mesh: MeshShape, steps: Mapping[range, StepOps]) -> StepOps:
+    """Return the record of a step, given those of the processes, which know only the sizes of their own groups.
+
+    Args:
+        steps: The record of each process, by its workers.
+    """
+    first, *others = steps.values()
+    if others.count(first) == len(others):
+        return first
+
+    def join(ops: Sequence[Any]) -> Any:
+        if not isinstance(ops[0], CollectiveOp):
+            return ops[0]
+        by_group = {
+            index: op.select_group(index)
+            for workers, op in zip(steps, ops, strict=True)
+            for index in find_group_indices(mesh, op.axis, workers)
+        }
+        return join_groups([by_group[index] for index in range(len(by_group))])
+
+    return tuple(
+        waves[0] if waves.count(waves[0]) == len(waves) else tuple(map(join, zip(*waves, strict=True)))
+        for waves in zip(*steps.values(), strict=True)
+    )
 
 
 @dataclass

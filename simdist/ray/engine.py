@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
+from simdist.communication.descriptors import StepOps, WaveOps
 from simdist.engines.checkpoint_state import Archive, SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
@@ -25,7 +26,14 @@ from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.ipc.torch_transport import Backend, TorchExchange
-from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
+from simdist.engines.lockstep import (
+    BlockResolver,
+    LockstepBlock,
+    PacingCallback,
+    Resolver,
+    StepOutcome,
+    join_block_steps,
+)
 from simdist.files.block_files import StoredBlock
 from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo
@@ -51,6 +59,20 @@ class StackingMode:
     chunk: int | None = None
 
 
+class StepReport(NamedTuple):
+    """An actor's result of a step.
+
+    Attributes:
+        outcome: The metrics, without operations. They are equal on all actors, so only actor 0 returns them.
+        length: The number of waves in the step.
+        changed: The waves that differ from those of the actor's preceding step, by position.
+    """
+
+    outcome: StepOutcome | None
+    length: int
+    changed: dict[int, WaveOps]
+
+
 class BlockActor(CheckpointActor):
     """Ray actor that runs a range of workers, returning user-facing errors as :class:`WorkerFailure` values."""
 
@@ -61,6 +83,7 @@ class BlockActor(CheckpointActor):
         self.me = me
         self.mesh = mesh
         self.broken = False
+        self._reported: StepOps = ()
         set_threads(threads)
 
     @return_failures
@@ -101,15 +124,18 @@ class BlockActor(CheckpointActor):
         return SocketExchange(self.blocks, self.me, connect_peers(self.listening, doors, self.me, secret))
 
     @return_failures
-    def step(self, step: int) -> StepOutcome | None:
-        """Run one training step; only actor 0 returns the outcome, which is the same on all actors."""
+    def step(self, step: int) -> StepReport | None:
+        """Run one training step."""
         if self.broken:
             # This step was queued before an earlier one failed; running it would desynchronize the peers.
             return None
         self.broken = True
         outcome = self.block.step(step)
         self.broken = False
-        return outcome if self.me == 0 else None
+        before = self._reported
+        self._reported = outcome.ops
+        changed = {place: wave for place, wave in enumerate(outcome.ops) if before[place : place + 1] != (wave,)}
+        return StepReport(replace(outcome, ops=()) if self.me == 0 else None, len(outcome.ops), changed)
 
     @return_failures
     def save(self) -> bytes:
@@ -193,6 +219,9 @@ class RayEngine(ActorEngine, Engine):
         self._ports = ports
         self._transport = transport
         self._needs = needs
+        self._mesh = mesh
+        #: The latest step of each actor, by its workers.
+        self._steps: dict[range, StepOps] = dict.fromkeys(blocks, ())
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
@@ -212,9 +241,15 @@ class RayEngine(ActorEngine, Engine):
                 break
             ahead.append(self._group.submit("step", step))
             if len(ahead) > STEPS_AHEAD:
-                yield self._group.wait_for(ahead.pop(0))[0]
+                yield self._join_reports(self._group.wait_for(ahead.pop(0)))
         while ahead:
-            yield self._group.wait_for(ahead.pop(0))[0]
+            yield self._join_reports(self._group.wait_for(ahead.pop(0)))
+
+    def _join_reports(self, reports: Sequence[StepReport]) -> StepOutcome:
+        for (workers, before), (_, length, changed) in zip(self._steps.items(), reports, strict=True):
+            self._steps[workers] = tuple(changed.get(place) or before[place] for place in range(length))
+        assert reports[0].outcome is not None
+        return replace(reports[0].outcome, ops=join_block_steps(self._mesh, self._steps))
 
     def save(self) -> Iterator[SerializedBlock]:
         # Fetch one block at a time to bound the driver's memory.

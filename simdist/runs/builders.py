@@ -40,6 +40,7 @@ from simdist.scenario.row_shares import assume_row_shares
 from simdist.scenario.setting_warnings import describe_measured_times, review_settings
 from simdist.scenario.size_limits import check_size, estimate_memory
 from simdist.scenario.stacking import find_custom_methods, list_per_worker_methods
+from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules import Job
 from simdist.timing.pacing import Pacer, guard_long_sleeps
 
@@ -220,7 +221,7 @@ def resolve_num_threads(scenario: Scenario) -> int:
 
 def should_stack(scenario: Scenario, checkpoint: Checkpoint | None = None) -> bool:
     """Return whether lockstep workers run on stacked tensors, which custom methods must declare that they accept."""
-    if not (scenario.engine.stacked and scenario.lockstep):
+    if not (scenario.engine.stacked and scenario.lockstep) or has_unequal_payloads(scenario):
         return False
     if checkpoint is not None and find_custom_methods(scenario):
         # A run continues as it began: earlier releases stacked every class, and a declaration may have been added.

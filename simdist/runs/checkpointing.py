@@ -137,6 +137,8 @@ class RunCheckpointer:
 
     def _find_differences(self, checkpoint: Checkpoint, step: int | None = None) -> list[str]:
         saved = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())
+        lockstep = not isinstance(checkpoint.recorded.program, EventLog)
+        saved = saved | {"engine": saved["engine"] | {"lockstep": lockstep}}
         return find_incompatible_changes(saved, self._scenario, step or checkpoint.step, checkpoint.code, self._code)
 
     def _rewind_decay(self, latest: Checkpoint) -> Checkpoint:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
 from simdist.registry import MAIN
 from simdist.results.io.checkpoints import CheckpointManager
+from simdist.results.io.operation_log import ProgramFile, read_program
 from simdist.results.io.output_folder import detect_folder_kind, lock_folder
 from simdist.results.io.recorder import Recorder
 from simdist.results.io.schemas import Environment, read_json, read_summary, read_yaml
@@ -133,7 +135,7 @@ def resume_locked(
         raise InputError(f"--ray-address: got an address with engine {scenario.engine.name!r}; expected --engine ray")
     scenario = restore_model(override(scenario, find_former_defaults(folder, scenario.to_dict())), folder)
     environment = read_json(folder / "environment.json", Environment)
-    scenario = keep_shard_count(scenario, environment)
+    scenario = _keep_lockstep(keep_shard_count(scenario, environment), folder)
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
         job, pricer = prepare_run(scenario)
@@ -170,3 +172,12 @@ def resume_locked(
         scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
     )
     return True
+
+
+def _keep_lockstep(scenario: Scenario, folder: Path) -> Scenario:
+    """Return ``scenario`` with the kind of engine that wrote the checkpoints, if it leaves that choice open."""
+    for file in folder.glob("checkpoints/*/program.json") if scenario.engine.lockstep is None else ():
+        with suppress(InputError):  # a damaged checkpoint is reported when it is loaded
+            lockstep = isinstance(read_program(file), ProgramFile)
+            return scenario if lockstep == scenario.lockstep else override(scenario, {"engine.lockstep": lockstep})
+    return scenario

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeAlias
 from simdist.errors import InputError, suggest
 from simdist.optimizers import SGD, Rule
 from simdist.parallelism.replica import TRAINING_FEATURES
-from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.schedules import Job, Schedule, schedules
 from simdist.schedules.schedule import Conflicts
 from simdist.settings import Settings
@@ -113,11 +112,6 @@ FEATURES = {
     "resharding": Feature(("mesh.reshard_after_forward",), kind="true", when=lambda reshards, _: reshards),
     "by_unit": Feature(("mesh.gradient_sync",), kind="by_unit", when=lambda sync, _: sync == "by_unit"),
     "lockstep": Feature(("engine.lockstep",), kind="true", when=lambda lockstep, _: lockstep),
-    "unequal_lockstep": Feature(
-        ("engine.lockstep",),
-        kind="true, with unequal payloads",
-        when=lambda on, scenario: on and has_unequal_payloads(scenario),
-    ),
     "stacked": Feature(
         ("engine.name", "engine.block"), kind="stacked", when=lambda name, _: name == "stacked", remedy="inline"
     ),
@@ -220,7 +214,6 @@ EXCLUSIONS: dict[tuple[str, ...], str] = {
     ("closure", "privacy"): "neither clipping nor noise covers the loss and its Hessian",
     ("outer_closure",): "an outer optimizer receives only parameter changes",
     ("lockstep", "stages"): "stages make different requests",
-    ("unequal_lockstep",): "a variable-length codec's payloads differ between process groups or stacked workers",
     ("by_unit", "whole"): "the aggregator needs the gradients of all units at once",
     ("by_unit", "early_clipping"): "a replica's whole gradient must be clipped before any of it is averaged",
     ("tensor", "unsliced_optimizer"): "only elementwise optimizers, Muon, NorMuon, Dion and Orth-Dion update slices",

@@ -13,6 +13,7 @@ from simdist.errors import InputError
 from simdist.optimizers import Rule
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Scenario
+from simdist.scenario.variable_length import has_unequal_payloads
 from simdist.settings import Settings
 from simdist.workloads.workload import Task
 
@@ -35,6 +36,8 @@ def list_per_worker_methods(scenario: Scenario) -> list[str]:
 
 def explain_unstacked(scenario: Scenario) -> str:
     """Return the note for a run that asks for stacked workers, but runs them one at a time."""
+    if has_unequal_payloads(scenario):
+        return "engine: workers run one at a time, because the sizes of their messages differ and they are in lockstep"
     if not (names := list_per_worker_methods(scenario)):
         return "engine: workers run one at a time, as they did up to the checkpoint"
     return (
@@ -46,6 +49,8 @@ def explain_unstacked(scenario: Scenario) -> str:
 def suggest_stacking(scenario: Scenario, task: Task) -> Iterator[str]:
     """Yield a note if the ``inline`` engine would run many small workers that ``stacked`` could batch."""
     if scenario.engine.name != "inline" or not scenario.lockstep or scenario.workers < _MANY_WORKERS:
+        return
+    if has_unequal_payloads(scenario):
         return
     flops = sum(unit.forward_flops + unit.backward_flops for unit in task.units)
     if flops > _SMALL_PASS_FLOPS or not (task.joins or task.vectorises) or list_per_worker_methods(scenario):

@@ -24,7 +24,7 @@ def find_variable_length_codecs(scenario: Any) -> dict[str, VariableLengthCodec]
 
 
 def has_unequal_payloads(scenario: Any) -> bool:
-    """Return whether variable-length codecs keep the workers from advancing in lockstep.
+    """Return whether the size of a collective can differ between process groups, or between stacked workers.
 
     The ranks of one process group pad their payloads to a common size, so a mesh with a single group is not affected.
     """

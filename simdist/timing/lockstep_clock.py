@@ -108,8 +108,9 @@ class LockstepClock:
 
 
 def collective_times(ops: StepOps, times: StepTimes) -> Iterator[tuple[float, float]]:
-    """Yield the absolute (start, end) of every collective of a step, in order."""
-    for wave, items in zip(ops, times.timing.waves, strict=True):
-        for op, (start, end) in zip(wave, items, strict=True):
+    """Yield the absolute (start, end) of every ledger row of a step, in order."""
+    for number, (wave, items) in enumerate(zip(ops, times.timing.waves, strict=True)):
+        for item, (op, interval) in enumerate(zip(wave, items, strict=True)):
             if isinstance(op, CollectiveOp):
-                yield times.start + start, times.start + end
+                for start, end in times.timing.find_group_times((number, item), op.axis) if op.by_group else [interval]:
+                    yield times.start + start, times.start + end

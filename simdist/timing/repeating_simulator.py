@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from simdist.communication.algorithms import Plan
-from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps, has_unequal_groups
 from simdist.network.array_types import Floats
 from simdist.timing.graph.background import InFlight, has_handles
 from simdist.timing.graph.batch_shares import find_micro_batches
@@ -141,14 +141,16 @@ class RepeatingSimulator(StepSimulator):
 
     def _run(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes:
         run = partial(super()._run, clock=clock)
-        if not self.is_stationary:
+        if graph.is_unequal or not self.is_stationary:
             return run(graph, seconds, lag)
         return self._shared.sections.simulate(graph, seconds, lag, self._times, run)
 
     def _shorten(self, step: StepOps) -> ShortStep | None:
         if id(step) not in self._short:
             short = shorten_step(step) if self._shortens else None
-            self._short[id(step)] = step, None if short is None or has_handles(short.ops) else short
+            if short is not None and (has_handles(short.ops) or has_unequal_groups(short.ops)):
+                short = None
+            self._short[id(step)] = step, short
         return self._short[id(step)][1]
 
 

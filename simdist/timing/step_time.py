@@ -18,7 +18,7 @@ from typing import TypeAlias
 import numpy as np
 
 from simdist.communication.algorithms import Collectives, Plan
-from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.communication.descriptors import CollectiveOp, StepOps, has_unequal_groups
 from simdist.network.array_types import Floats
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
@@ -27,14 +27,16 @@ from simdist.timing.collectives.selection import AlgorithmSelector
 from simdist.timing.collectives.uncontended import TIME_RTOL
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
+from simdist.timing.event.types import MeshGroups
 from simdist.timing.graph.background import DetachedGraph, InFlight, detach_transfers, simulate_with_background
 from simdist.timing.graph.class_closed_form import ClassEvaluator
 from simdist.timing.graph.closed_form import ClosedFormEvaluator, TaskTimes, are_replicas_independent
 from simdist.timing.graph.flow_replay import FlowReplay
+from simdist.timing.graph.group_durations import time_groups
 from simdist.timing.graph.sections import simulate_sections, split_at_barriers
 from simdist.timing.graph.step_items import StepPosition
 from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks
-from simdist.timing.graph.tasks import StepGraph, count_collectives
+from simdist.timing.graph.tasks import GraphTask, StepGraph, count_collectives
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError, evaluate_uniform, is_uniform
 from simdist.timing.overlap import NoOverlap, Overlap
 from simdist.timing.shared_results import SharedResults
@@ -59,6 +61,7 @@ class StepTiming:
         graph: the step's task graph.
         begin, end: start and end time of each task on each worker; shape [tasks, workers], possibly read-only.
         in_flight: the non-blocking collectives that outlast the step. Their end times here ignore later traffic.
+        groups: the process groups, if sizes differ between them.
     """
 
     duration: float
@@ -71,6 +74,7 @@ class StepTiming:
     begin: Floats
     end: Floats
     in_flight: tuple[InFlight, ...] = ()
+    groups: MeshGroups | None = None
 
     @cached_property
     def waves(self) -> tuple[tuple[Interval, ...], ...]:
@@ -86,6 +90,15 @@ class StepTiming:
     def collectives(self) -> Counter[str]:
         """The number of sequential collectives on each mesh axis. Fused collectives count once."""
         return count_collectives(self.graph.tasks)
+
+    def find_group_times(self, place: StepPosition, axis: str) -> list[Interval]:
+        """Return the start and end in each process group of a collective whose size differs between them."""
+        assert self.groups is not None
+        tasks = [number for number, task in enumerate(self.graph.tasks) if place in task.places]
+        firsts = self.groups.index[axis][:, 0]
+        begins = self.begin[tasks].min(axis=0)[firsts]
+        ends = self.end[tasks].max(axis=0)[firsts]
+        return list(zip(begins.tolist(), ends.tolist(), strict=True))
 
     def _find_op_times(self) -> tuple[tuple[Interval, ...], ...]:
         waves: list[list[Interval]] = [[(math.inf, -math.inf)] * len(ops) for ops in self.graph.step]
@@ -110,14 +123,23 @@ class _PreparedStep:
         """The algorithm of each process group, for every collective in order."""
         plans: dict[StepPosition, tuple[int, tuple[Plan, ...]]] = {}
         for task in self.costs.graph.tasks:
-            if (op := task.collective) is not None:
-                chosen = self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
+            if task.collective is not None:
+                chosen = self._select_plans(task)
                 for place, part in zip(task.places, task.ops, strict=True):
                     # A split collective reports the algorithm of its largest part.
                     size = part.payload_bytes if isinstance(part, CollectiveOp) else 0
                     if place not in plans or size > plans[place][0]:
                         plans[place] = size, chosen
         return tuple(plans[place][1] for place in sorted(plans))
+
+    def _select_plans(self, task: GraphTask) -> tuple[Plan, ...]:
+        op = task.collective
+        assert op is not None
+        if not task.is_unequal:
+            return self.planner.select_plans(op.axis, op.op, task.payload_bytes, op.root)
+        groups = self.planner.groups
+        tasks = (task.select_worker(groups, group[0]) for group in groups.by_axis[op.axis])
+        return tuple(self._select_plans(own)[index] for index, own in enumerate(tasks))
 
     @cached_property
     def detached(self) -> DetachedGraph:
@@ -162,6 +184,7 @@ class StepSimulator:
         self.planner = AlgorithmSelector(network, mesh, collectives)
         self._times = CollectiveTimer(network, self.planner, None if shared is None else shared.durations)
         self._shared = shared or SharedResults()
+        self._is_shared = shared is not None
         self._contention = ContentionModel(network, self.planner, compute)
         self._prepared: dict[StepOps, _PreparedStep] = {}
         self._last: tuple[StepOps, _PreparedStep] | None = None
@@ -204,7 +227,7 @@ class StepSimulator:
         assert min(lag) >= 0
         slowness = self._compute.slowness_at_step(number)
         prepared = self._look_up(step)
-        key = (id(prepared), lag, slowness, clock if self.network.varies else None, in_flight)
+        key = (prepared, lag, slowness, clock if self.network.varies else None, in_flight)
         timing = self._timings.get(key)
         if timing is None and any(lag) and not in_flight and self._has_independent_replicas(prepared):
             # Unequal replicas drift apart between synchronizations, but each repeats its own step.
@@ -215,6 +238,8 @@ class StepSimulator:
                 self._cache_timing(key, timing)
         if timing is None:
             timing = self._price(prepared, np.array(lag), slowness, clock, in_flight)
+            if timing.graph.is_unequal:
+                return replace(timing, groups=self.planner.groups)
             self._cache_timing(key, timing)
         return timing
 
@@ -239,14 +264,18 @@ class StepSimulator:
         if self._last is None or self._last[0] is not step:
             prepared = self._prepared.get(step)
             if prepared is None:
-                prepared = self._prepared[step] = self._prepare(step)
+                prepared = self._prepare(step)
+                if step in self._shared.graphs:
+                    self._prepared[step] = prepared
             self._last = step, prepared
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        graph = build_graph(step, self._overlap, self._shared.graphs)
+        # A step with unequal groups seldom recurs within a run, but it does on the next network.
+        is_kept = self._is_shared or not has_unequal_groups(step)
+        graph = build_graph(step, self._overlap, self._shared.graphs if is_kept else {})
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
-        return _PreparedStep(costs, self.planner)
+        return _PreparedStep(time_groups(costs, self.planner.groups, self._compute, self._contention), self.planner)
 
     def _price(
         self,
@@ -279,6 +308,8 @@ class StepSimulator:
         return self._evaluate_closed_form(graph, seconds, lag, clock) or self._replay(graph, seconds, lag, clock)
 
     def _evaluate_closed_form(self, graph: StepGraph, seconds: Floats, lag: Floats, clock: float) -> TaskTimes | None:
+        if graph.is_unequal:
+            return None
         if not self.network.varies:
             with suppress(WorkersDifferError):
                 return evaluate_uniform(graph, self._times, seconds, lag)

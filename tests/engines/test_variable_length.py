@@ -189,7 +189,7 @@ def test_empty_payloads_cost_only_their_sizes(changes, train):
 @pytest.mark.parametrize(
     "changes",
     [with_feedback("fedzip", "replicas"), {**HSDP, "wire": {"grads": "threshold"}}],
-    ids=["lockstep", "events"],
+    ids=["one group", "unequal groups"],
 )
 def test_ray_equals_inline(changes, train, warm_actors):
     assert_same_run(train(**changes, engine={"name": "ray", "actors": 2}), train(**changes))
@@ -256,10 +256,9 @@ def test_dry_run_requires_expected_ratio(changes, key):
         plan(configure(**changes))
 
 
-@pytest.mark.parametrize(("changes", "engine"), [(HSDP, "inline"), ({}, "stacked")])
-def test_lockstep_is_rejected_where_sizes_differ(changes, engine):
-    with pytest.raises(InputError, match=r"engine.lockstep: got true"):
-        configure(**changes, wire={"grads": "threshold"}, engine={"name": engine, "lockstep": True})
+def test_stacked_workers_in_lockstep_run_one_at_a_time(train):
+    run = train(wire={"grads": "threshold"}, engine={"name": "stacked", "lockstep": True})
+    assert_same_run(run, train(wire={"grads": "threshold"}))
 
 
 def test_a_launched_script_accepts_variable_sizes_only_for_messages():

@@ -1,7 +1,8 @@
 """Serialization of ``program.json``, the operation log from which a run can be re-simulated on another network.
 
 For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
-one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. For asynchronous runs,
+one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. In place of a wave that equals
+the one at the same position of the preceding structure, a structure has ``null``. For asynchronous runs,
 ``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
 worker's wave indices and step reports. For a launched script, ``steps`` lists the wave indices of the distinct steps,
 and each worker has indices into it instead.
@@ -62,11 +63,15 @@ class ProgramFile:
         self.steps: list[int] = []
         self.mesh_changes: list[MeshChange] = []
 
-    def add(self, ops: StepOps) -> None:
-        # Hashing a step is expensive, and consecutive steps are usually the same object.
-        if self._latest is None or self._latest[0] is not ops:
+    def add(self, ops: StepOps) -> StepOps:
+        """Append a step, and return an equal one that shares its unchanged waves with the preceding step."""
+        # Hashing a step is expensive, and consecutive steps are usually equal.
+        if self._latest is None or (self._latest[0] is not ops and self._latest[0] != ops):
+            if self._latest is not None and len(before := self._latest[0]) == len(ops):
+                ops = tuple(old if old == wave else wave for old, wave in zip(before, ops, strict=True))
             self._latest = ops, self._indices.setdefault(ops, len(self._indices))
         self.steps.append(self._latest[1])
+        return self._latest[0]
 
     def ops(self) -> list[StepOps]:
         """Return the operations of every step, in order."""
@@ -80,14 +85,26 @@ class ProgramFile:
 
     def to_plain(self) -> dict[str, Any]:
         """Return the recording as plain data."""
-        data = {"structures": [list(map(_serialize_wave, ops)) for ops in self._indices], "steps": self.steps}
+        structures = [
+            [None if before[place : place + 1] == (wave,) else _serialize_wave(wave) for place, wave in enumerate(ops)]
+            for before, ops in pairwise([(), *self._indices])
+        ]
+        data = {"structures": structures, "steps": self.steps}
         changes = [change.model_dump() for change in self.mesh_changes]
         return {**data, "mesh_changes": changes} if changes else data
 
     @classmethod
     def from_plain(cls, data: Any) -> ProgramFile:
         """Rebuild a recording from :meth:`to_plain` data; raise ValueError, KeyError or TypeError if it is invalid."""
-        structures = [tuple(map(_parse_wave, waves)) for waves in data["structures"]]
+        structures: list[StepOps] = []
+        for waves in data["structures"]:
+            before = structures[-1] if structures else ()
+            structures.append(
+                tuple(
+                    before[_check_index(place, len(before), "structures")] if wave is None else _parse_wave(wave)
+                    for place, wave in enumerate(waves)
+                )
+            )
         if any(isinstance(op, (SendOp, ReceiveOp)) for ops in structures for wave in ops for op in wave):
             raise ValueError("got point-to-point messages in a lockstep recording; expected collectives")
         program = cls()
@@ -212,6 +229,8 @@ def _serialize_fields(op: Any) -> dict[str, Any]:
         fields["gradients"] = tuple(map(_get_fields, op.gradients))
     if "scope" in fields:
         fields["scope"] = _get_fields(op.scope)
+    if "by_group" in fields:
+        fields["by_group"] = tuple(map(_serialize_fields, op.by_group))
     return {**fields, "then": _serialize_fields(op.then)} if "then" in fields else fields
 
 
@@ -235,6 +254,10 @@ def _parse_op(fields: dict[str, Any]) -> Op:
         fields["scope"] = _parse_scope(fields["scope"])
     if "then" in fields:
         fields["then"] = _parse_op({**fields["then"], "kind": "collective"})
+    if "by_group" in fields:
+        fields["by_group"] = tuple(_parse_op({**own, "kind": "collective"}) for own in fields["by_group"])
+        if any(own.by_group or (own.op, own.axis) != (fields["op"], fields["axis"]) for own in fields["by_group"]):
+            raise ValueError(f"by_group: got other collectives; expected {fields['op']} on {fields['axis']}")
     if "after" in fields:
         fields["after"] = tuple(_check_index(distance, 2**31, "after") for distance in fields["after"])
     if "gradients" in fields:

@@ -94,12 +94,13 @@ class PerfettoTrace:
         for task, begin, end in zip(timing.graph.tasks, begins, ends, strict=True):
             if task.is_diagnostic:
                 continue
-            title, args = _title(task.ops), {"step": step, **_args(task.ops)}
-            self._spans += [
-                _Span(worker, task.row, title, begin[worker], end[worker], args)
-                for worker in self._drawn
-                if end[worker] > begin[worker]  # a collective in a group of one takes no time
-            ]
+            title = _title(task.ops)
+            args = {"step": step, **_args(task.ops)}
+            for worker in self._drawn:
+                if task.is_unequal and timing.groups is not None:
+                    args = {"step": step, **_args(task.select_worker(timing.groups, worker).ops)}
+                if end[worker] > begin[worker]:  # a collective in a group of one takes no time
+                    self._spans.append(_Span(worker, task.row, title, begin[worker], end[worker], args))
 
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
         """Add the events of asynchronous workers, which cover the first ``steps`` steps in full.

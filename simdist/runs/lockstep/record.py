@@ -136,8 +136,8 @@ class LockstepRecord:
             conditions, simulator = self._mesh
             self.clock.change_mesh(simulator)
             self.session.ledger.change_mesh(conditions.mesh.shape, simulator.plans)
+        ops = self.program.add(ops)
         times = self.clock.advance(ops)
-        self.program.add(ops)
         self.session.ledger.add_step(step, ops, collective_times(ops, times))
         if not self._traffic:  # a trace shows the workers and links of one mesh
             self._tracer.add(step, ops, times)

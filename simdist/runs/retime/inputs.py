@@ -158,10 +158,14 @@ def check_workers(run: Path, log: EventLog, conditions: HasTimingConfig) -> None
 
 
 def check_roots(run: Path, program: list[StepOps], conditions: HasTimingConfig) -> None:
-    """Raise InputError if a recorded collective has a root outside the mesh of ``conditions``."""
+    """Raise InputError if a recorded collective has a root or process groups outside the mesh of ``conditions``."""
     file, mesh = run / "program.json", conditions.mesh.shape
     for op in {op for ops in set(program) for wave in ops for op in wave if isinstance(op, CollectiveOp)}:
         if op.root >= mesh.size(op.axis):
             raise InputError(
                 f"{file} is damaged (root: got {op.root} for {mesh.size(op.axis)} {op.axis}); run the scenario again"
+            )
+        if op.by_group and len(op.by_group) != (groups := len(mesh.list_groups(op.axis))):
+            raise InputError(
+                f"{file} is damaged (by_group: got {len(op.by_group)} for {groups} groups); run the scenario again"
             )

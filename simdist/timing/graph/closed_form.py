@@ -160,6 +160,8 @@ def _is_uncontended_by_link(ordered: list[LinkUse], num_links: int) -> bool:
 
 def are_replicas_independent(graph: StepGraph, timer: CollectiveTimer, replica_size: int) -> bool:
     """Return whether no collective spans replicas and no two replicas use the same link, given constant links."""
+    if graph.is_unequal:
+        return False
     keys = dict.fromkeys(
         (op.axis, op.op, task.payload_bytes, op.root, task.is_diagnostic)
         for task in graph.tasks

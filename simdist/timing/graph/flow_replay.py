@@ -33,6 +33,7 @@ class _GroupCollective:
     """A process group's collective in progress: how many ranks have reached it, and the messages left to send."""
 
     number: int
+    task: GraphTask
     group: tuple[int, ...]
     segments: SegmentPipeline
     present: int = 0
@@ -74,9 +75,9 @@ class FlowReplay(GraphExecutor):
     ) -> None:
         self._graph = graph
         self._planner = planner
-        # Time-varying links can break the symmetry, and ``watch`` needs the usage of every link.
+        # Time-varying links and unequal sizes break the symmetry, and ``watch`` needs the usage of every link.
         self._like = None
-        if lump and not network.varies and not watch:
+        if lump and not (network.varies or graph.is_unequal or watch):
             self._like = find_symmetry(graph, network, planner, seconds, lag, symmetries)
         #: The first arguments of each collective's :class:`SegmentPipeline`, and whether it asks, under the symmetry.
         self._reduced: dict[Hashable, tuple[Rounds, int, Route | None, bool]] = {}
@@ -142,13 +143,14 @@ class FlowReplay(GraphExecutor):
         collective = self._collectives.get((number, index))
         skips = self._seconds[number, worker] == SKIPPED
         if collective is None:
-            segments = SegmentPipeline((), 1) if skips else self._segments(number, index)
-            collective = self._collectives[number, index] = _GroupCollective(number, group, segments)
+            task = task.select_worker(self._planner.groups, worker)
+            segments = SegmentPipeline((), 1) if skips else self._segments(task, index)
+            collective = self._collectives[number, index] = _GroupCollective(number, task, group, segments)
         collective.present += 1
         if collective.present == len(group):
             on_end = partial(self._end_collective, collective, self._carrier.now)
             send = partial(self._carrier.send_collective, endpoints, collective.segments, on_end)
-            delays = self._planner.task_delays(task)
+            delays = self._planner.task_delays(collective.task)
             self._carrier.call_after(0.0 if delays is None or skips else float(delays[index]), send)
 
     def _on_task_end(self, worker: int, number: int, begun: float) -> None:
@@ -159,9 +161,8 @@ class FlowReplay(GraphExecutor):
         for worker in collective.group:
             self._end(worker, collective.number, begun)
 
-    def _segments(self, number: int, index: int) -> SegmentPipeline:
-        """Return the object that paces the messages of collective task ``number`` in process group ``index``."""
-        task = self._graph.tasks[number]
+    def _segments(self, task: GraphTask, index: int) -> SegmentPipeline:
+        """Return the object that paces the messages of a collective task in process group ``index``."""
         op = task.collective
         assert op is not None
         if task.is_diagnostic:

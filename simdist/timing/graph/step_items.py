@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, cast
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, join_groups
 from simdist.timing.event.types import Op
 
 #: Position in a recorded step: (wave index, item index).
@@ -42,6 +42,9 @@ class StepItem(NamedTuple):
         assert isinstance(self.op, CollectiveOp)
         if (start, stop) == (0, count):
             return self
+        if self.op.by_group:
+            parts = [self._replace(op=own).slice_payload(start, stop, count).op for own in self.op.by_group]
+            return self._replace(op=join_groups(cast("list[CollectiveOp]", parts)))
 
         def between(size: int) -> int:
             return size * stop // count - size * start // count

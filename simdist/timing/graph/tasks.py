@@ -12,14 +12,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, WaveOps
-from simdist.timing.event.types import DIAGNOSTIC
+from simdist.timing.event.types import DIAGNOSTIC, MeshGroups
 from simdist.timing.graph.step_items import StepItem, StepPosition
 
 COMPUTE = "compute"
@@ -46,9 +47,11 @@ class GraphTask:
         share: for a split compute operation, this task's fraction of its duration.
         first: whether this is the step's first collective of its kind on its mesh axis, which pays for TCP slow start.
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
+        coded: the collectives that an encoding or decoding task serves, if any differs between process groups.
         collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
         is_diagnostic: whether that only collects diagnostics: it synchronizes workers but costs no bytes or time.
         payload_bytes: total payload of the task's collectives.
+        is_unequal: whether sizes differ between process groups. ``ops`` then has the largest of each.
     """
 
     ops: WaveOps
@@ -58,19 +61,36 @@ class GraphTask:
     share: float = 1.0
     first: bool = False
     overlaps_passes: bool = False
+    coded: tuple[CollectiveOp, ...] = ()
     collective: CollectiveOp | None = field(init=False, repr=False, compare=False)
     is_diagnostic: bool = field(init=False, repr=False, compare=False)
     payload_bytes: int = field(init=False, repr=False, compare=False)
     computes: bool = field(init=False, repr=False, compare=False)
+    is_unequal: bool = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         op = self.ops[0]
         derived = vars(self)
         if isinstance(op, CollectiveOp):
-            size = sum([part.payload_bytes for part in self.ops if isinstance(part, CollectiveOp)])
+            parts = cast("tuple[CollectiveOp, ...]", self.ops)
+            size = sum([part.payload_bytes for part in parts])
+            derived["is_unequal"] = any(part.by_group for part in parts)
             derived.update(collective=op, is_diagnostic=op.purpose == DIAGNOSTIC, payload_bytes=size, computes=False)
         else:
+            derived["is_unequal"] = bool(self.coded)
             derived.update(collective=None, is_diagnostic=False, payload_bytes=0, computes=isinstance(op, ComputeOp))
+
+    def select_worker(self, groups: MeshGroups, worker: int) -> GraphTask:
+        """Return the task with the sizes of ``worker``'s own process groups."""
+        if not self.is_unequal:
+            return self
+        collectives = self.coded or cast("tuple[CollectiveOp, ...]", self.ops)
+        own = tuple(op.select_group(groups.index_of(op.axis, worker)) for op in collectives)
+        if not self.coded:
+            return replace(self, ops=own)
+        decodes = cast("ComputeOp", self.ops[0]).purpose == "decode"
+        coding = (op.decode if decodes else op.encode for op in own)
+        return replace(self, ops=tuple(filter(None, coding)), coded=())
 
     def reschedule(self, after: Iterable[int], stream: str | None = None) -> GraphTask:
         """Return a copy with other dependencies, and optionally on another stream."""
@@ -107,6 +127,11 @@ class StepGraph:
     def computes(self) -> npt.NDArray[np.bool_]:
         """The mask of the compute tasks."""
         return np.array([task.computes for task in self.tasks], dtype=bool)
+
+    @cached_property
+    def is_unequal(self) -> bool:
+        """Whether the size of any task differs between process groups."""
+        return any(task.is_unequal for task in self.tasks)
 
     @cached_property
     def communicates(self) -> npt.NDArray[np.bool_]:
@@ -166,8 +191,10 @@ class GraphBuilder:
         decodes = tuple(op.decode for op in all_ops if isinstance(op, CollectiveOp) and op.decode is not None)
         if not decodes and any(isinstance(op, ReceiveOp) for op in all_ops):
             decodes = (PENDING_DECODE,)
+        collectives = [op for op in all_ops if isinstance(op, CollectiveOp)]
+        unequal = collectives if any(op.by_group for op in collectives) else []
         if encodes:
-            after = (self._append_task(encodes, (), compute, after),)
+            after = (self._append_task(encodes, (), compute, after, coded=[op for op in unequal if op.encode]),)
         fused: dict[tuple[object, ...], list[StepItem]] = {}
         for item in items:
             op = item.op
@@ -188,7 +215,9 @@ class GraphBuilder:
             ops, places = tuple(item.op for item in task_items), tuple(item.place for item in task_items)
             self._append_task(ops, places, stream_name, after, task_items[0].share, beside=compute != COMPUTE)
         ends = tuple(range(first, len(self._tasks)))
-        return (self._append_task(decodes, (), compute, ends),) if decodes else ends
+        if not decodes:
+            return ends
+        return (self._append_task(decodes, (), compute, ends, coded=[op for op in unequal if op.decode]),)
 
     def _append_task(
         self,
@@ -198,6 +227,7 @@ class GraphBuilder:
         after: Sequence[int],
         share: float = 1.0,
         beside: bool = False,
+        coded: Sequence[CollectiveOp] = (),
     ) -> int:
         number, first_op = len(self._tasks), ops[0]
         has_own_stream = isinstance(first_op, ComputeOp) and stream != COMPUTE
@@ -206,7 +236,8 @@ class GraphBuilder:
         if isinstance(first_op, CollectiveOp) and communicates:
             first = (first_op.axis, first_op.op) not in self._kinds
             self._kinds.add((first_op.axis, first_op.op))
-        self._tasks.append(GraphTask(ops, places, stream_name, tuple(after), share, first, beside and communicates))
+        overlaps = beside and communicates
+        self._tasks.append(GraphTask(ops, places, stream_name, tuple(after), share, first, overlaps, tuple(coded)))
         return number
 
     def graph(self) -> StepGraph:

@@ -1,0 +1,138 @@
+"""Lockstep collectives whose size differs between process groups equal those of the event engine."""
+
+import json
+from dataclasses import replace
+
+import pandas as pd
+import pytest
+
+import simdist
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, join_groups
+from simdist.engines.lockstep import join_block_steps
+from simdist.errors import InputError
+from simdist.program import MeshShape
+from simdist.results.io.operation_log import ProgramFile
+from simdist.results.io.step_columns import TIME_COLUMNS
+from tests.runs.recipes import make_scenario
+from tests.schedules.test_invariants import assert_same_run
+
+ROWS = {"mesh.shards": 3, "compression.replicas": {"name": "touched_rows", "codec": "int4"}}
+THRESHOLD = {"mesh.shards": 2, "wire.grads": "threshold"}
+LINKS = {"topology": "two-level", "island_size": 3, "bandwidth": "10Mbit/s"}
+#: A GPU loses time to the kernels of collectives.
+GPUS = {"compute.device": "a100", "network": LINKS, "mesh.replicas": 3}
+CASES = {
+    "rows": {**ROWS, **GPUS, "overlap.policy": "dataflow", "network.collectives": "auto"},
+    "both axes": {**THRESHOLD, **GPUS, "overlap.policy": "dataflow", "overlap.buckets": 2},
+    "slow start": {**THRESHOLD, "steps": 1, "network.initial_window": 1, "network.mtu": 150},
+    "blocking": ROWS,
+    "micro-batches": {**THRESHOLD, "accumulate": 5},
+    "local steps": {**ROWS, "schedule": {"name": "diloco", "every": 2}},
+}
+
+
+@pytest.fixture
+def train(tmp_path_factory):
+    def train(settings, on_step=None):
+        folder = tmp_path_factory.mktemp("unequal") / "run"
+        return simdist.run(make_scenario(settings), folder, progress=False, on_step=on_step)
+
+    return train
+
+
+def list_rows(run, keys):
+    rows = run.ledger.merge(keys)
+    return rows.sort_values(["step", "tensor", "op", "codec", "payload_bytes", "end_seconds"], ignore_index=True)
+
+
+def list_traced_bytes(run):
+    events = json.loads((run.folder / "trace.json").read_text("utf-8"))["traceEvents"]
+    return {(event["pid"], event.get("args", {}).get("payload_bytes")) for event in events}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("case", CASES)
+def test_lockstep_equals_the_event_engine(case, train):
+    ours = train(CASES[case])
+    events = train({**CASES[case], "engine.lockstep": False})
+    assert ours.scenario.lockstep
+    for key in ("params_sha256", "sent_bytes_total", "bottleneck_bytes_per_step"):
+        assert ours.summary[key] == events.summary[key], key
+    pd.testing.assert_frame_equal(ours.steps[[*TIME_COLUMNS]], events.steps[[*TIME_COLUMNS]], rtol=1e-9, atol=1e-15)
+    keys = ours.ledger.loc[ours.ledger.groups == 1, ["step", "tensor", "op", "axis", "codec"]].drop_duplicates()
+    assert list_rows(ours, keys).payload_bytes.nunique() > 1
+    pd.testing.assert_frame_equal(list_rows(ours, keys), list_rows(events, keys), rtol=1e-9, atol=0)
+
+
+def test_retiming_and_resuming_are_exact(train):
+    other = {"network.bandwidth": "1Mbit/s", "overlap.policy": "dataflow"}
+    fresh = train({**ROWS, **other})
+    stopped = train(ROWS, on_step=lambda row: row["step"] == 2)
+    resumed = simdist.resume(stopped, settings=other, progress=False)
+    assert_same_run(resumed, fresh)
+    (retimed,) = simdist.retime(resumed, {"network.bandwidth": "1Mbit/s"})
+    assert retimed.ledger.equals(fresh.ledger)
+
+
+def test_trace_shows_each_workers_own_bytes(train):
+    run = train({**ROWS, "steps": 1})
+    sizes = run.ledger.query("tensor == 'embed.weight' and axis == 'replicas'").payload_bytes.tolist()
+    assert len(set(sizes)) > 1
+    assert {(shard, size) for shard, size in enumerate(sizes)} <= list_traced_bytes(run)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [("inline", "stacked"), ("stacked", "inline")])
+def test_resuming_keeps_the_kind_of_engine(first, second, train):
+    stopped = train({**ROWS, "engine.name": first}, on_step=lambda row: row["step"] == 2)
+    resumed = simdist.resume(stopped, settings={"engine.name": second}, progress=False)
+    assert resumed.scenario.lockstep == (first == "inline")
+    assert resumed.summary["sent_bytes_total"] == train(ROWS).summary["sent_bytes_total"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("actors", [3, 4])
+@pytest.mark.parametrize("settings", [ROWS, {**THRESHOLD, "mesh.replicas": 3}], ids=["rows", "threshold"])
+def test_ray_equals_inline(settings, actors, train, warm_actors):
+    assert_same_run(train({**settings, "engine.name": "ray", "engine.actors": actors}), train(settings))
+
+
+def make_op(*sizes):
+    return join_groups([CollectiveOp("all_reduce", "replicas", "grad_reduce", "x", "fp32", size) for size in sizes])
+
+
+def test_each_process_contributes_the_sizes_of_its_own_groups():
+    work = ComputeOp(1.0)
+    # On 2 x 3 workers, these blocks hold the shards (0, 1), (2, 0) and (1, 2).
+    views = {range(2): make_op(4, 8, 4), range(2, 4): make_op(4, 4, 12), range(4, 6): make_op(8, 8, 12)}
+    steps = {workers: ((work,), (op, work)) for workers, op in views.items()}
+    assert join_block_steps(MeshShape(2, 3), steps) == ((work,), (make_op(4, 8, 12), work))
+    assert make_op(4, 8, 12).payload_bytes == 12
+
+
+def test_stored_steps_share_their_unchanged_waves():
+    program = ProgramFile()
+    steps = [((ComputeOp(1.0),), (make_op(4, size),)) for size in (4, 8, 12, 8)]
+    added = list(map(program.add, steps))
+    assert added == steps
+    assert added[2][0] is added[0][0]
+    data = json.loads(json.dumps(program.to_plain()))
+    assert [waves[0] is None for waves in data["structures"]] == [False, True, True]
+    assert ProgramFile.from_plain(data).ops() == steps
+
+
+@pytest.mark.parametrize("damage", [lambda ops: ops[:-1], lambda ops: (replace(ops[0], axis="shards"), *ops[1:])])
+def test_damaged_groups_are_rejected(damage, train):
+    run = train({**ROWS, "steps": 1})
+    file = run.folder / "program.json"
+    (step,) = ProgramFile.from_plain(json.loads(file.read_text("utf-8"))).ops()
+    program = ProgramFile()
+    program.add(
+        tuple(
+            tuple(replace(op, by_group=damage(op.by_group)) if getattr(op, "by_group", ()) else op for op in wave)
+            for wave in step
+        )
+    )
+    file.write_text(json.dumps(program.to_plain()), "utf-8")
+    with pytest.raises(InputError, match="by_group"):
+        simdist.retime(run, {"network.bandwidth": "1Mbit/s"})
