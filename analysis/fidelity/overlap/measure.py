@@ -29,6 +29,7 @@ def measure() -> None:
     for link in (PROFILED_LINK, *LINKS) * LAUNCHES:
         for hosts in _launch(link):
             ends = [max(times) for times in zip(*(one["ends"] for one in hosts), strict=True)]
+            passes = zip(*(one["passes"] for one in hosts), strict=True)
             rows.append(
                 {
                     "method": hosts[0]["method"],
@@ -36,6 +37,7 @@ def measure() -> None:
                     **link._asdict(),
                     "seconds": statistics.median(end - start for start, end in pairwise(ends)),
                     "tx_bytes": statistics.mean(one["tx_bytes"] for one in hosts),
+                    "skew": statistics.median(max(times) - min(times) for times in passes),
                     **{part: statistics.mean(one["profile"][part] for one in hosts) for part in hosts[0]["profile"]},
                 }
             )

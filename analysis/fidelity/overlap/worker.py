@@ -1,7 +1,8 @@
 """A real training process with ``simdist.optim`` under DDP, launched on each host by :mod:`.measure`.
 
 It trains every method with every number of buckets, and prints for each the steps' end times on the system-wide
-clock, the bytes that this host sent per step, and the median CPU seconds of the step's parts.
+clock, the bytes that this host sent per step, the median CPU seconds of the step's parts, and those of each step's
+passes.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ def train(method: str, buckets: int) -> dict[str, Any]:
         "ends": ends,
         "tx_bytes": (own_tx_bytes() - sent) / STEPS,
         "profile": profile,
+        "passes": [one["forward"] + one["backward"] for one in parts],
     }
 
 
