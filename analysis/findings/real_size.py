@@ -18,7 +18,8 @@ from simdist.runs.estimate.retiming import retime_step, scale_slow_links
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.workloads.presets import presets
 
-MODELS = ("llama3.2-1b", "llama3-8b")
+#: Each model with the settings under which all arms fit into the memory.
+MODELS: dict[str, dict[str, Any]] = {"llama3.2-1b": {}, "llama3-8b": {"activation_checkpointing": True}}
 #: One-way latencies of distant sites, and of sites in one city.
 LATENCIES = ("30ms", "1ms")
 RATES = list_rates(1e8, 1e11)
@@ -40,10 +41,10 @@ def plan_arms(
         labels: The arms to plan on two sites.
         exact: The arms to plan on one site.
     """
-    for name in MODELS:
+    for name, layout in MODELS.items():
         model = presets.get(name).model
         arms = build_settings(model.width, model.tied)
-        common: dict[str, Any] = {"wire.grads": "bf16", "wire.factors": "bf16"}
+        common: dict[str, Any] = {"wire.grads": "bf16", "wire.factors": "bf16", **layout}
         if quick:
             common["workload.depth"] = 1
         for label in exact:
