@@ -86,6 +86,7 @@ nav:
           - docs/findings/orth_dion.md
           - docs/findings/slow_links.md
           - docs/findings/recipes.md
+          - docs/findings/intervals.md
           - docs/findings/real_size.md
           - docs/findings/bytes.md
       - scenarios/README.md

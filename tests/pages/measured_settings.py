@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pandas as pd
 
 from analysis.findings import studies
+from analysis.findings.intervals import design as intervals
 from analysis.findings.recipes import design, outcomes
 from scenarios import bandwidth_vs_convergence, low_communication, low_communication_study, rank_mismatch
 from simdist import Scenario
@@ -23,6 +24,7 @@ from tests.pages.blocks import ROOT, blocks_of
 FINDINGS = ROOT / "analysis" / "findings"
 GUIDE = "docs/compression.md"
 TORCHRUN = "Run it under torchrun"
+TUNED_MULOCO = "MuLoCo, every 12"
 
 
 class Claim(NamedTuple):
@@ -70,6 +72,11 @@ def build_best_recipe():
     return override(study.base, study.methods[label])
 
 
+def build_tuned_muloco():
+    arm = intervals.build_arms()[TUNED_MULOCO]
+    return override(intervals.build_base(arm), arm.settings | read_tuned_values("intervals", TUNED_MULOCO))
+
+
 def keep_job(scenario):
     """Return a scenario's model, mesh and length with the defaults of all else, so that an omitted setting shows."""
     job = {key: scenario.to_dict()[key] for key in ("workload", "mesh", "steps")}
@@ -98,9 +105,9 @@ def apply_torchrun_snippet(measured):
         return override(keep_job(measured), run_snippet(TORCHRUN)["make_optimizer"](object()))
 
 
-def apply_ranked_candidate(measured):
+def apply_ranked_candidate(label, measured):
     job = keep_job(measured)
-    (candidate,) = (one for one in list_candidates(job) if one.label == "Orth-Dion, 4-bit")
+    (candidate,) = (one for one in list_candidates(job) if one.label == label)
     return override(job, {**select_precision(job, ()), **candidate.settings})
 
 
@@ -133,6 +140,7 @@ def list_script_claims(script, study, folder, methods, exceptions):
 
 ONE_SHARD = {"wire.factors": "it has no effect on the study's mesh, which has no shards"}
 ONE_HOP = {"mesh.one_hop": "it changes only the rounding of the mean, and the study is timed with it"}
+RANKED = {"lr_schedule": "all rows of a ranking keep the user's"}
 RANK_MISMATCH = {
     **dict.fromkeys(["optimizer.rank", "optimizer.rank_fraction"], "rank 16 is a quarter of the width"),
     **dict.fromkeys(["mesh", "workload.batch"], "four workers divide the same global batch"),
@@ -151,8 +159,15 @@ CLAIMS = [
         "simdist/runs/estimate/candidates.py",
         "best recipe",
         build_best_recipe,
-        apply_ranked_candidate,
-        {"lr_schedule": "all rows of a ranking keep the user's"},
+        partial(apply_ranked_candidate, "Orth-Dion, 4-bit"),
+        RANKED,
+    ),
+    Claim(
+        "simdist/runs/estimate/candidates.py",
+        TUNED_MULOCO,
+        build_tuned_muloco,
+        partial(apply_ranked_candidate, "MuLoCo, tuned"),
+        RANKED,
     ),
     Claim(
         "simdist/optimizers/orth_dion.py",

@@ -35,6 +35,7 @@ def draw_figure(results: StudyResults, file: Path) -> None:
         axes.axhline(times[ALONE].min(), label=ALONE if axes is panels[0] else None, **style.ONE_SITE_LINE)
         axes.set(title=f"Best interval, {latency.replace('ms', ' ms')} apart", ylim=(0, 3 * times[ALONE].min()))
         style.set_bandwidth_axis(axes, [*times.index])
+        axes.set_xticks(axes.get_xticks()[::2])
     panels[0].set_ylabel(f"Simulated seconds to a loss of {target:.3f}")
     figure.legend(loc="outside upper center", ncols=4)
     figure.savefig(file, dpi=style.DPI, metadata={"Software": None})

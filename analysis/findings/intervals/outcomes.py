@@ -92,8 +92,9 @@ def _describe_plans(results: StudyResults) -> Iterator[str]:
     targets = list_targets(results.runs)
     yield "## At real size"
     yield (
-        "Each site has eight H100s and one replica. Times are per micro-batch. *To a loss*, they are multiplied by\n"
-        f"the tokens that an arm needed on the small model, relative to {BASELINE}."
+        "Each site has eight H100s and one replica, and `llama3-8b` recomputes its activations. Times are per\n"
+        "micro-batch. *To a loss*, they are multiplied by the tokens that an arm needed on the small model, relative\n"
+        f"to {BASELINE}."
     )
     for model, plans in results.plans.groupby("model", sort=False):
         fitting = plans[plans.fits]

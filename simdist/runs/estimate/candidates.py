@@ -70,6 +70,15 @@ _FOUR_BIT_ORTH_DION = Candidate(
     # The scaled study trains another model for fewer steps, which needs higher rates.
     study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
 )
+# The winner of docs/findings/intervals.md.
+_TUNED_MULOCO = {
+    "optimizer": {"name": "muon", "lr": 0.01, "mu": 0.9, "scale": "spectral", "auxiliary": {"lr": 0.0025}},
+    "schedule": {
+        "name": "muloco",
+        "every": 12,
+        "outer": {"name": "sgd", "lr": 0.571, "momentum": 0.6, "nesterov": True},
+    },
+}
 
 CANDIDATES = (
     Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
@@ -110,6 +119,8 @@ CANDIDATES = (
     Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
     Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
     _FOUR_BIT_ORTH_DION,
+    # A study tunes the row "MuLoCo" for its own model.
+    Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
 )
 #: A second label of the baseline when all methods send bf16, under which programs look it up.
 BF16_LABEL = "AdamW, bf16 gradients"
