@@ -70,12 +70,13 @@ def make_data():
     return TensorDataset(tokens, tokens[:, 0] % 11)
 
 
-def count_bytes(sent):
-    """Make each collective append the bytes that a rank sends for it on a ring."""
+def count_bytes(record):
+    """Make each collective call ``record(group, bytes that a rank sends for it on a ring)``."""
 
     def wrap(collective, share):
         def counted(*tensors, group=None, **options):
-            sent.append(share(dist.get_world_size(group)) * tensors[-1].nbytes if tensors else 0)
+            if tensors:
+                record(group, share(dist.get_world_size(group)) * tensors[-1].nbytes)
             return collective(*tensors, group=group, **options)
 
         return counted
@@ -124,7 +125,7 @@ def resume(model, old, new, folder):
 def main(folder):
     dist.init_process_group("gloo")
     sent = []
-    count_bytes(sent)
+    count_bytes(lambda group, size: sent.append(size))
     meshes = {1: None, 2: init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))}
     found = {(name, shards): train(CASES[name], meshes[shards], sent, folder / name) for name, shards in RUNS}
     optimizer = OrthDion(make_model(), replicas=dist.group.WORLD, compression="error_feedback", **SETTINGS)

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 from simdist.optim import OrthDion, RuleOptimizer
 from simdist.optimizers import AdamW
+from tests.optim.encoded_checks import count_bytes
 from tests.optim.rank_checks import save_and_load
 
 STEPS = 5
@@ -69,22 +70,11 @@ class Traffic:
     def __init__(self):
         self.peers = None
         self.calls = []
-        shares = {
-            "all_reduce": lambda n: 2 * (n - 1) / n,
-            "all_gather_single all_gather_into_tensor": lambda n: n - 1,
-            "reduce_scatter_single reduce_scatter_tensor all_to_all_single": lambda n: (n - 1) / n,
-        }
-        for names, share in shares.items():
-            for name in set(names.split()).intersection(vars(dist)):
-                setattr(dist, name, self._wrap(getattr(dist, name), share))
+        count_bytes(self._record)
 
-    def _wrap(self, collective, share):
-        def counted(*tensors, group=None, **options):
-            if tensors and dist.get_process_group_ranks(group) == self.peers:
-                self.calls.append((group.group_name, share(len(self.peers)) * tensors[-1].nbytes))
-            return collective(*tensors, group=group, **options)
-
-        return counted
+    def _record(self, group, size):
+        if dist.get_process_group_ranks(group) == self.peers:
+            self.calls.append((group.group_name, size))
 
 
 def wrap_model(shape, mesh, recomputes):

@@ -104,6 +104,10 @@ def main(folder):
     }
     for name, make in setups.items():
         found[name] = train(*make(), [rank])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        found["buckets"] = train(*pair(DistributedDataParallel(Net()), "ddp", buckets=2), [rank])
+    found["warnings of buckets"] = [str(one.message) for one in caught if "buckets" in str(one.message)]
     found["bfloat16"] = train(*pair(Net(), dist.group.WORLD, factor_dtype=torch.bfloat16), [rank])
     for name, both in {
         "unused in ddp": pair(DistributedDataParallel(Net(), find_unused_parameters=True), "ddp"),

@@ -112,6 +112,12 @@ def test_factors_in_bfloat16_are_rounded_alike_on_all_replicas(launched, ranks):
     assert set(ledger[ledger.codec == "bf16"].purpose) == {"optimizer"}
 
 
+def test_buckets_under_a_launch_warn_and_give_the_same_updates(launched):
+    _, ranks = launched
+    check_ranks(ranks, "buckets", ranks[0]["ddp by factors"])
+    assert ["simdist launch" in message for message in ranks[0]["warnings of buckets"]] == [True]
+
+
 def test_state_of_another_replica_is_rejected(ranks):
     assert ranks[0]["state of rank 0"] == ""
     assert "buffer@replica1" in ranks[1]["state of rank 0"]

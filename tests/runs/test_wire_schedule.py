@@ -14,6 +14,9 @@ from simdist.runs.estimate.core import plan
 from simdist.runs.estimate.model_scenarios import vary_scenario
 from simdist.runs.estimate.retiming import retime_step
 from simdist.scenario.overrides import override
+from tests.runs.resumed_runs import call, summary
+
+__all__ = ["call"]
 
 WIDTH = 16
 HIDDEN = 40
@@ -107,7 +110,7 @@ def test_an_override_gets_whole_rows_of_the_real_matrices(tmp_path):
 
 
 @pytest.mark.parametrize(("shards", "is_pinned"), [(2, True), (3, False)])
-def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, shards, is_pinned):
+def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call, shards, is_pinned):
     changes = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "mesh.send_padding": True, "checkpoint.every": 1}
     whole = train(tmp_path / "whole", 2, shards, **changes)
     train(folder := tmp_path / "old", 2, shards, **changes, steps=1)
@@ -119,6 +122,9 @@ def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, shar
     with pytest.warns(NumericsWarning):
         repeated = simdist.run(folder, tmp_path / "again", settings={"steps": 2}, progress=False)
     assert repeated.summary["ledger_sha256"] == whole.summary["ledger_sha256"]
+    with pytest.warns(NumericsWarning):
+        call("run", folder, "--set", "steps=2", "--quiet", "--out", tmp_path / "command")
+    assert summary(tmp_path / "command")["ledger_sha256"] == whole.summary["ledger_sha256"]
     resumed = simdist.resume(folder, settings={"steps": 2}, progress=False)
     assert bool(resumed.scenario.mesh.send_padding) == is_pinned
     for key in ("params_sha256", "ledger_sha256"):
