@@ -16,8 +16,8 @@ from typing import Any, Protocol, get_args
 
 from torch import Tensor
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps, join_groups
-from simdist.engines.block_collectives import BlockCollective, LocalGroups, UnequalCollective, find_group_indices
+from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, WaveOps
+from simdist.engines.block_collectives import BlockCollective, LocalGroups, UnequalCollective
 from simdist.engines.block_memory import BlockMemory
 from simdist.engines.block_sum import BlockSum
 from simdist.engines.checkpoint_state import Archive, SavedBlock, StateForm, select_saved_states
@@ -208,32 +208,6 @@ def _omit_costs(request: Request) -> Request:
     if not isinstance(request, COLLECTIVES):
         return request
     return replace(request, label=replace(request.label, encode=None, decode=None))
-
-
-def join_block_steps(mesh: MeshShape, steps: Mapping[range, StepOps]) -> StepOps:
-    """Return the record of a step, given those of the processes, which know only the sizes of their own groups.
-
-    Args:
-        steps: The record of each process, by its workers.
-    """
-    first, *others = steps.values()
-    if others.count(first) == len(others):
-        return first
-
-    def join(ops: Sequence[Any]) -> Any:
-        if not isinstance(ops[0], CollectiveOp):
-            return ops[0]
-        by_group = {
-            index: op.select_group(index)
-            for workers, op in zip(steps, ops, strict=True)
-            for index in find_group_indices(mesh, op.axis, workers)
-        }
-        return join_groups([by_group[index] for index in range(len(by_group))])
-
-    return tuple(
-        waves[0] if waves.count(waves[0]) == len(waves) else tuple(map(join, zip(*waves, strict=True)))
-        for waves in zip(*steps.values(), strict=True)
-    )
 
 
 @dataclass

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
-from simdist.communication.descriptors import StepOps, WaveOps
 from simdist.engines.checkpoint_state import Archive, SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
@@ -32,8 +31,8 @@ from simdist.engines.lockstep import (
     PacingCallback,
     Resolver,
     StepOutcome,
-    join_block_steps,
 )
+from simdist.engines.step_reports import StepAssembler, StepReport, StepReporter
 from simdist.files.block_files import StoredBlock
 from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo
@@ -59,20 +58,6 @@ class StackingMode:
     chunk: int | None = None
 
 
-class StepReport(NamedTuple):
-    """An actor's result of a step.
-
-    Attributes:
-        outcome: The metrics, without operations. They are equal on all actors, so only actor 0 returns them.
-        length: The number of waves in the step.
-        changed: The waves that differ from those of the actor's preceding step, by position.
-    """
-
-    outcome: StepOutcome | None
-    length: int
-    changed: dict[int, WaveOps]
-
-
 class BlockActor(CheckpointActor):
     """Ray actor that runs a range of workers, returning user-facing errors as :class:`WorkerFailure` values."""
 
@@ -83,7 +68,7 @@ class BlockActor(CheckpointActor):
         self.me = me
         self.mesh = mesh
         self.broken = False
-        self._reported: StepOps = ()
+        self._reporter = StepReporter(is_first=me == 0)
         set_threads(threads)
 
     @return_failures
@@ -132,10 +117,7 @@ class BlockActor(CheckpointActor):
         self.broken = True
         outcome = self.block.step(step)
         self.broken = False
-        before = self._reported
-        self._reported = outcome.ops
-        changed = {place: wave for place, wave in enumerate(outcome.ops) if before[place : place + 1] != (wave,)}
-        return StepReport(replace(outcome, ops=()) if self.me == 0 else None, len(outcome.ops), changed)
+        return self._reporter.report(outcome)
 
     @return_failures
     def save(self) -> bytes:
@@ -219,9 +201,7 @@ class RayEngine(ActorEngine, Engine):
         self._ports = ports
         self._transport = transport
         self._needs = needs
-        self._mesh = mesh
-        #: The latest step of each actor, by its workers.
-        self._steps: dict[range, StepOps] = dict.fromkeys(blocks, ())
+        self._assembler = StepAssembler(mesh, blocks)
 
     def start(self) -> None:
         self._group.start(BlockActor, *self._actor_args)
@@ -241,15 +221,9 @@ class RayEngine(ActorEngine, Engine):
                 break
             ahead.append(self._group.submit("step", step))
             if len(ahead) > STEPS_AHEAD:
-                yield self._join_reports(self._group.wait_for(ahead.pop(0)))
+                yield self._assembler.assemble(self._group.wait_for(ahead.pop(0)))
         while ahead:
-            yield self._join_reports(self._group.wait_for(ahead.pop(0)))
-
-    def _join_reports(self, reports: Sequence[StepReport]) -> StepOutcome:
-        for (workers, before), (_, length, changed) in zip(self._steps.items(), reports, strict=True):
-            self._steps[workers] = tuple(changed.get(place) or before[place] for place in range(length))
-        assert reports[0].outcome is not None
-        return replace(reports[0].outcome, ops=join_block_steps(self._mesh, self._steps))
+            yield self._assembler.assemble(self._group.wait_for(ahead.pop(0)))
 
     def save(self) -> Iterator[SerializedBlock]:
         # Fetch one block at a time to bound the driver's memory.

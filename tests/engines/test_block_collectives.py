@@ -275,7 +275,7 @@ def test_unequal_shapes_name_both_workers(name: str) -> None:
         axis = worker.mesh.labelled(Label(tensor="odd")).shards
         return await OPS[name](axis, torch.zeros(4, 4 if worker.index != 3 else 8))
 
-    refused(ask, r"worker 0 .*'odd' \(4, 4\).*worker 3 .*\(4, 8\).*pad")
+    refused(ask, r"worker 2 .*'odd' \(4, 4\).*worker 3 .*\(4, 8\).*pad")
 
 
 def test_unequal_dtypes_are_refused() -> None:

@@ -5,14 +5,19 @@ from dataclasses import replace
 
 import pandas as pd
 import pytest
+import torch
 
 import simdist
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, join_groups
-from simdist.engines.lockstep import join_block_steps
+from simdist.engines import block_sum
+from simdist.engines.lockstep import StepOutcome
+from simdist.engines.step_reports import StepAssembler, StepReporter
+from simdist.engines.worker_partition import split_into_blocks
 from simdist.errors import InputError
-from simdist.program import MeshShape
+from simdist.program import MeshShape, together
 from simdist.results.io.operation_log import ProgramFile
 from simdist.results.io.step_columns import TIME_COLUMNS
+from tests.engines.test_block_collectives import OPS, own, run_alone, run_blocks
 from tests.runs.recipes import make_scenario
 from tests.schedules.test_invariants import assert_same_run
 
@@ -97,17 +102,41 @@ def test_ray_equals_inline(settings, actors, train, warm_actors):
     assert_same_run(train({**settings, "engine.name": "ray", "engine.actors": actors}), train(settings))
 
 
+@pytest.mark.parametrize("actors", [2, 4, 5, 12])
+@pytest.mark.parametrize("op", OPS)
+def test_any_partition_gives_the_same_values_and_record(monkeypatch, op, actors):
+    monkeypatch.setattr(block_sum, "MIN_SAVED_BYTES", 200)  # only the larger sums take several rounds
+    mesh = MeshShape(4, 3)
+
+    async def ask(worker):
+        x = own(worker.index, 4 * (1, 8, 1)[worker.index % 3], 4)
+        return await together(OPS[op](worker.mesh.replicas, x), worker.mesh.shards.sum(x[0]))
+
+    expected, record = run_alone(ask, mesh)
+    blocks = split_into_blocks(mesh.workers, actors, None, 1)
+    values, records = run_blocks(ask, mesh, "fp32", blocks)
+    torch.testing.assert_close(values, expected, rtol=0, atol=0)
+    reports = [StepReporter(not index).report(StepOutcome(1, ops, {})) for index, ops in enumerate(records)]
+    assert StepAssembler(mesh, blocks).assemble(reports).ops == record
+    unequal, equal = record[0]
+    assert [8 * one.payload_bytes // unequal.payload_bytes for one in unequal.by_group] == [1, 8, 1]
+    assert not equal.by_group
+
+
 def make_op(*sizes):
     return join_groups([CollectiveOp("all_reduce", "replicas", "grad_reduce", "x", "fp32", size) for size in sizes])
 
 
-def test_each_process_contributes_the_sizes_of_its_own_groups():
-    work = ComputeOp(1.0)
-    # On 2 x 3 workers, these blocks hold the shards (0, 1), (2, 0) and (1, 2).
-    views = {range(2): make_op(4, 8, 4), range(2, 4): make_op(4, 4, 12), range(4, 6): make_op(8, 8, 12)}
-    steps = {workers: ((work,), (op, work)) for workers, op in views.items()}
-    assert join_block_steps(MeshShape(2, 3), steps) == ((work,), (make_op(4, 8, 12), work))
-    assert make_op(4, 8, 12).payload_bytes == 12
+def test_a_process_reports_only_the_waves_that_changed():
+    reporter = StepReporter(is_first=True)
+    assembler = StepAssembler(MeshShape(2, 2), [range(4)])
+    work = (ComputeOp(1.0),)
+    steps = [(work, (make_op(4, 8),)), (work, (make_op(4, 4),), work), (work,)]
+    for ops, changed in zip(steps, [[0, 1], [1, 2], []], strict=True):
+        outcome = StepOutcome(1, ops, {"train_loss": 1.0})
+        report = reporter.report(outcome)
+        assert [*report.changed] == changed
+        assert assembler.assemble([report]) == outcome
 
 
 def test_stored_steps_share_their_unchanged_waves():

@@ -166,9 +166,9 @@ def test_message_bytes_are_payload_plus_size_header(use, train):
 
 def test_each_process_group_pads_to_its_own_largest_payload(train):
     ledger = train(**HSDP, **with_feedback("threshold(relative=1)", "replicas")).ledger
-    payloads = ledger[ledger.codec.str.startswith("threshold")].groupby(["step", "tensor"]).payload_bytes
-    assert set(payloads.size()) == {2}
-    assert payloads.nunique().max() == 2
+    rows = ledger[ledger.codec.str.startswith("threshold")].groupby(["step", "tensor"])
+    assert set(rows["groups"].sum()) == {2}
+    assert rows.payload_bytes.nunique().max() == 2
 
 
 @pytest.mark.sample(2)

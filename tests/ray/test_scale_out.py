@@ -99,3 +99,25 @@ def test_actors_store_their_tensors_at_the_url(tmp_path):
     inline = simdist.run(tmp_path / "work" / "scenario.yaml", settings={"steps": 8}, progress=False).summary
     assert json.loads((store / "summary.json").read_text())["params_sha256"] == inline["params_sha256"]
     assert {path.parent.name for path in store.rglob("part-*")} == {"step-00000006", "step-00000008"}
+
+
+@pytest.mark.exhaustive
+def test_gloo_reports_a_firewall_that_closes_during_a_run(tmp_path):
+    (tmp_path / "scenario.yaml").write_text(SCENARIO + "engine: {name: ray, retries: 0}")
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / ".rayignore").write_text("pipe")
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(3, Path(folder)) as (head, *nodes):
+        address = f"{head.address}:{PORT}"
+        head.ray("--head", "--port", str(PORT), "--include-dashboard=false")
+        for node in nodes:
+            node.ray("--address", address)
+        with head.begin(sys.executable, "-c", DRIVER, address, cwd=tmp_path) as running:
+            before = "".join(takewhile(lambda line: "paused" not in line, running.stdout))
+            assert "connected by gloo" in before
+            # The nodes still reach the head, so Ray itself notices nothing.
+            for node in nodes:
+                node.isolate(True)
+            (tmp_path / "pipe").write_text("")
+            after = running.communicate(timeout=180)[0]
+    assert running.returncode != 0
+    assert "WorkersLost" in after, after

@@ -58,7 +58,6 @@ EXAMPLES = {
     "ema": {"evaluation.swa": {"start": 1}},
     "precision": {"precision.reduce_dtype": "float32"},
     "lockstep": {"engine.lockstep": True},
-    "unequal_lockstep": {"engine.lockstep": True, "wire.grads": "fedzip"},
     "stacked": {"engine.name": "stacked", "engine.chunk": 2},
     "overlap": {"overlap.policy": "ddp", "mesh.shards": 1},
     "omniscient": {"attack": {"name": "inner_product", "workers": 1}},
