@@ -129,6 +129,7 @@ class Case:
         name: name accepted by ``--only``.
         says: one-line description of the workload.
         agree: groups of sides whose losses must match the first's at every step, within the relative ``tolerance``.
+            If that is zero, the hashes of their parameters must match too.
         missing: why the case cannot run on this machine, or None if it can.
         limit_seconds: timeout per sample.
     """

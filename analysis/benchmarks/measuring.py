@@ -160,6 +160,9 @@ def check_agreement(case: Case, found: Round) -> None:
                 if not pairs or not all(abs(a - b) <= case.tolerance * abs(a) for a, b in pairs):
                     reason = f"the losses of {first!r} and {other!r} differ by more than {case.tolerance:g}"
                     raise SideFailed(reason, str(pairs))
+                hashes = [found[side].get("params_sha256") for side in (first, other)]
+                if not case.tolerance and hashes[0] != hashes[1]:
+                    raise SideFailed(f"the parameters of {first!r} and {other!r} differ", str(hashes))
 
 
 def answered(question: Question, rounds: Sequence[Round]) -> dict[str, Any]:

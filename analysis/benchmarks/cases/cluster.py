@@ -16,7 +16,14 @@ ROWS = {
     "AdamW, DDP, 8 actors on 4 hosts": ("adamw", 4, 8, 1, 20_000_000),
     "AdamW, HSDP, 4 x 2 actors on 4 hosts": ("adamw", 4, 4, 2, 20_000_000),
     "Orth-Dion's recipe, DDP, 4 actors on 4 hosts": ("recipe", 4, 4, 1, 2_000_000),
+    "Orth-Dion's recipe, HSDP, 4 x 2 actors on 4 hosts": ("recipe", 4, 4, 2, 2_000_000),
 }
+
+
+def explain_missing_hosts() -> str | None:
+    """Return why hosts cannot be emulated on this machine, or None if they can."""
+    has_namespaces = os.geteuid() == 0 and shutil.which("tc") is not None
+    return None if has_namespaces else "needs root and iproute2 for network namespaces"
 
 
 def case(size: Size) -> Case:
@@ -28,7 +35,6 @@ def case(size: Size) -> Case:
         for what, job in rows.items()
         for runner, says in runners.items()
     )
-    has_namespaces = os.geteuid() == 0 and shutil.which("tc") is not None
     return Case(
         name="cluster",
         says="one sequence per worker on hosts with throttled links, against a real gloo job",
@@ -37,5 +43,5 @@ def case(size: Size) -> Case:
         rounds=1,
         # The recipe's stochastic rounding is keyed by parameter names, which differ.
         agree=tuple((f"gloo: {what}", f"ray: {what}") for what, job in rows.items() if job[0] == "adamw"),
-        missing=None if has_namespaces else "needs root and iproute2 for network namespaces",
+        missing=explain_missing_hosts(),
     )

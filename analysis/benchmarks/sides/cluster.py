@@ -33,7 +33,8 @@ def main() -> None:
         ThreadPoolExecutor(1) as pool,
     ):
         script = Path(__file__).with_name("cluster_host.py")
-        running = pool.submit(hosts.launch, script, [json.dumps({**vars(given), "folder": folder})], timeout=550)
+        job = {**vars(given), "cpus": given.replicas * given.shards // given.hosts, "folder": folder}
+        running = pool.submit(hosts.launch, script, [json.dumps(job)], timeout=550)
         # The job waits after each step until its mark is gone.
         mark = Path(folder, "mark")
         while wait([running], timeout=0.02).not_done:

@@ -12,6 +12,8 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
+from analysis.benchmarks.sides import large_state
+
 PORT = 6379
 #: The longest wait for another host.
 START_SECONDS = 120
@@ -52,23 +54,30 @@ def run_ray_node(job: Namespace, host: int) -> Any:
     folder = Path(job.folder)
     address = f"{os.environ['MASTER_ADDR']}:{PORT}"
     os.environ["HOME"] = job.folder
+    os.environ["RAY_raylet_start_wait_time_s"] = str(START_SECONDS)  # noqa: SIM112 - Ray spells it so
     (folder / "ray_bootstrap_config.yaml").write_text("{}")  # Ray then queries no cloud metadata service
     if host:
         wait_for(folder / "node-0", START_SECONDS)
     role = ["--address", address] if host else ["--head", "--port", str(PORT), "--include-dashboard=false"]
-    own = ["--node-ip-address", f"10.77.0.{host + 1}", "--num-cpus", str(job.replicas * job.shards // job.hosts)]
+    own = ["--node-ip-address", f"10.77.0.{host + 1}", "--num-cpus", str(job.cpus)]
     command = [str(Path(sys.executable).with_name("ray")), "start", *role, *own, "--disable-usage-stats"]
     subprocess.run([*command, "--object-store-memory", str(2**27)], stdout=sys.stderr, check=True)
     (folder / f"node-{host}").touch()
     if host:
-        wait_for(folder / "done", float("inf"))
+        is_lost = job.runner == "large_state" and host == job.hosts - 1
+        wait_for(folder / (large_state.LOSS_FILE if is_lost else "done"), float("inf"))
         return None
     for node in range(job.hosts):
         wait_for(folder / f"node-{node}", START_SECONDS)
     os.chdir("/tmp/ray")
     Path("work").mkdir()
     os.chdir("work")
-    results = drive_run(job, address)
+    if job.runner == "large_state":
+        results = large_state.train(
+            job.replicas, job.width, Path("/tmp/ray/run"), address, folder / large_state.LOSS_FILE
+        )
+    else:
+        results = drive_run(job, address)
     (folder / "done").touch()
     return results
 
@@ -115,14 +124,15 @@ def run_gloo_rank(job: Namespace, rank: int) -> None:
     model: Any = Decoder(task)
     if job.shards > 1:
         mesh = init_device_mesh("cpu", (job.replicas, job.shards), mesh_dim_names=("replicas", "shards"))
+        replicas = mesh["replicas"]
         for unit in (*model.blocks, model):
-            fully_shard(unit, mesh=mesh)
+            fully_shard(unit, mesh=mesh if job.method == "adamw" else mesh["shards"])
     else:
-        model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
+        replicas = model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
     optimizer: torch.optim.Optimizer = (
         torch.optim.AdamW(model.parameters(), lr=LR, betas=BETAS, weight_decay=0.0)
         if job.method == "adamw"
-        else OrthDion(model, replicas=model, compression=TABLES, **RECIPE)
+        else OrthDion(model, replicas=replicas, compression=TABLES, **RECIPE)
     )
     timer = StepTimer(job)
     for step in range(1, job.steps + 1):
@@ -135,7 +145,7 @@ def run_gloo_rank(job: Namespace, rank: int) -> None:
         if rank == 0:
             timer.end_step(total.item() / workers)
         dist.barrier()
-    if rank % (workers // job.hosts) == 0:
+    if rank % job.cpus == 0:
         print(json.dumps(timer.results), flush=True)
     # A rank that left earlier would cut off the others' last messages, and gloo's own teardown can hang.
     Path(job.folder, f"rank-{rank}").touch()
@@ -145,25 +155,24 @@ def run_gloo_rank(job: Namespace, rank: int) -> None:
 
 
 def run_gloo_ranks(job: Namespace, host: int) -> None:
-    count = job.replicas * job.shards // job.hosts
-    first = host * count
-    for rank in range(first + 1, first + count):
+    first = host * job.cpus
+    for rank in range(first + 1, first + job.cpus):
         multiprocessing.get_context("fork").Process(target=run_gloo_rank, args=(job, rank)).start()
     run_gloo_rank(job, first)
 
 
 def main() -> None:
-    if os.getpid() != 1:
-        # All processes of the host end with this one, and Ray's folder is the host's own.
-        inside = 'mkdir -p /tmp/ray && mount -t tmpfs none /tmp/ray && exec "$@"'
-        isolate = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", inside, "sh"]
-        os.execvp("unshare", [*isolate, sys.executable, *sys.argv])
     job = Namespace(**json.loads(sys.argv[1]))
     host = int(os.environ["RANK"])
-    if job.runner == "ray":
-        print(json.dumps(run_ray_node(job, host)))
-    else:
+    if os.getpid() != 1:
+        # All processes of the host end with this one, and Ray's folder is the host's own.
+        inside = 'mkdir -p /tmp/ray "$0" && mount --bind "$0" /tmp/ray && exec "$@"'
+        isolate = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", inside, f"{job.folder}/host-{host}"]
+        os.execvp("unshare", [*isolate, sys.executable, *sys.argv])
+    if job.runner == "gloo":
         run_gloo_ranks(job, host)
+    else:
+        print(json.dumps(run_ray_node(job, host)))
 
 
 if __name__ == "__main__":
