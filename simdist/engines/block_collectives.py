@@ -348,33 +348,39 @@ class LocalGroups:
                 for group in members
             ]
 
-    def start_collective(
-        self, requests: Sequence[Collective], coder: RequestCodec
-    ) -> BlockCollective | UnequalCollective:
-        """Start one collective, given each local worker's request in worker order."""
+    def start_collective(self, requests: Sequence[Collective], coder: RequestCodec) -> BlockCollective:
+        """Start one collective of equal size in all groups, given each local worker's request in worker order."""
         axis = requests[0].axis.name
         if axis not in self._by:
             raise ProgramError(f"got a collective on the subgroup {axis}; expected a schedule with uniform = False")
         by = self._by[axis]
-        kind = BlockPartsGather if isinstance(requests[0].tensor, FlatParts) else BLOCK_COLLECTIVES[type(requests[0])]
-        groups = self._groups[axis]
+        kind = _select_class(requests[0])
+        return kind(requests, self.local, self._groups[axis], lambda number, place: by[number][place], coder)
+
+    def start_by_group(
+        self, requests: Sequence[Collective], coder: RequestCodec
+    ) -> BlockCollective | UnequalCollective:
+        """Like :meth:`start_collective`, but the size may differ between the groups."""
+        axis = requests[0].axis.name
         sizes = list(map(_get_size, requests))
-        if sizes.count(sizes[0]) == len(sizes):
-            part: BlockCollective = kind(requests, self.local, groups, lambda number, place: by[number][place], coder)
-            return part
+        if sizes.count(sizes[0]) == len(sizes) or axis not in self._by:
+            return self.start_collective(requests, coder)
 
         def start_group(group: BlockGroup, positions: Sequence[int]) -> BlockCollective:
             own = [requests[position] for position in positions]
             workers = [self.local[position] for position in positions]
-            part: BlockCollective = kind(
-                own, workers, [group], lambda _, place: place - group.local[0], replace(coder, request=own[0])
-            )
-            return part
+            kind = _select_class(own[0])
+            return kind(own, workers, [group], lambda _, place: place - group.local[0], replace(coder, request=own[0]))
 
-        members = [list(places.values()) for places in by]
+        groups = self._groups[axis]
+        members = [list(places.values()) for places in self._by[axis]]
         parts = [(start_group(group, positions), positions) for group, positions in zip(groups, members, strict=True)]
         indices = find_group_indices(self.mesh, axis, self.local)
         return UnequalCollective(dict(zip(indices, parts, strict=True)), self.mesh.workers // groups[0].size)
+
+
+def _select_class(request: Collective) -> type[BlockCollective]:
+    return BlockPartsGather if isinstance(request.tensor, FlatParts) else BLOCK_COLLECTIVES[type(request)]
 
 
 @lru_cache(maxsize=1024)

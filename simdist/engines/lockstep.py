@@ -101,7 +101,7 @@ class BlockResolver(Resolver):
         for requests in self._align_requests(waves):
             first = requests[0]
             if isinstance(first, COLLECTIVES):
-                part = self.groups.start_collective(requests, self.wiring.coder(first, self.step))
+                part = self.groups.start_by_group(requests, self.wiring.coder(first, self.step))
                 items.append(part)
                 ops.append(part.ops)
             else:

@@ -124,11 +124,12 @@ def run_gloo_rank(job: Namespace, rank: int) -> None:
     model: Any = Decoder(task)
     if job.shards > 1:
         mesh = init_device_mesh("cpu", (job.replicas, job.shards), mesh_dim_names=("replicas", "shards"))
-        replicas = mesh["replicas"]
+        replicas: Any = mesh["replicas"]
         for unit in (*model.blocks, model):
             fully_shard(unit, mesh=mesh if job.method == "adamw" else mesh["shards"])
     else:
-        replicas = model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
+        model = torch.nn.parallel.DistributedDataParallel(model, forward_sync_buffers=False)
+        replicas = model
     optimizer: torch.optim.Optimizer = (
         torch.optim.AdamW(model.parameters(), lr=LR, betas=BETAS, weight_decay=0.0)
         if job.method == "adamw"
