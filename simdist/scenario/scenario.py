@@ -181,8 +181,8 @@ class Scenario(Settings):
     @property
     def lockstep_by_default(self) -> bool:
         """Whether the schedule, the optimizer and the codecs make all workers issue the same operations."""
-        # Stacked workers share one size, and an actor that paces a step knows only the sizes of its own workers.
-        if (self.engine.stacked or self.network.mode == "paced") and has_unequal_payloads(self):
+        # An actor that paces a step knows only the sizes of its own workers.
+        if self.network.mode == "paced" and has_unequal_payloads(self):
             return False
         independent = self.schedule.differs and self.mesh.replicas > 1
         costs_differ = independent and self.optimizer.unwrap().adapts_costs

@@ -37,7 +37,10 @@ def list_per_worker_methods(scenario: Scenario) -> list[str]:
 def explain_unstacked(scenario: Scenario) -> str:
     """Return the note for a run that asks for stacked workers, but runs them one at a time."""
     if has_unequal_payloads(scenario):
-        return "engine: workers run one at a time, because the sizes of their messages differ and they are in lockstep"
+        return (
+            "engine: workers run one at a time, because the sizes of their messages differ. engine.lockstep=false "
+            "batches their passes, with the same bytes but a ledger row for each process group"
+        )
     if not (names := list_per_worker_methods(scenario)):
         return "engine: workers run one at a time, as they did up to the checkpoint"
     return (

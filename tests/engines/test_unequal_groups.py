@@ -86,13 +86,19 @@ def test_trace_shows_each_workers_own_bytes(train):
     assert {(shard, size) for shard, size in enumerate(sizes)} <= list_traced_bytes(run)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("first", "second"), [("inline", "stacked"), ("stacked", "inline")])
-def test_resuming_keeps_the_kind_of_engine(first, second, train):
-    stopped = train({**ROWS, "engine.name": first}, on_step=lambda row: row["step"] == 2)
-    resumed = simdist.resume(stopped, settings={"engine.name": second}, progress=False)
-    assert resumed.scenario.lockstep == (first == "inline")
-    assert resumed.summary["sent_bytes_total"] == train(ROWS).summary["sent_bytes_total"]
+def test_resuming_keeps_the_kind_of_engine(train):
+    stopped = train({**ROWS, "engine.lockstep": False}, on_step=lambda row: row["step"] == 2)
+    resumed = simdist.resume(stopped, settings={"engine.lockstep": None}, progress=False)
+    assert resumed.scenario.engine.lockstep is False
+    assert resumed.summary["params_sha256"] == train(ROWS).summary["params_sha256"]
+
+
+def test_the_stacked_engine_has_the_same_ledger(train):
+    assert_same_run(train({**ROWS, "engine.name": "stacked"}), train(ROWS))
+
+
+def test_paced_workers_leave_lockstep():
+    assert not make_scenario({**ROWS, "network.mode": "paced"}).lockstep
 
 
 @pytest.mark.slow

@@ -215,7 +215,8 @@ def test_retiming_equals_a_fresh_run(use, policy, train):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("use", ["ddp", "error_feedback"])
 def test_the_stacked_engine_sends_the_same_bytes(use, train):
-    stacked, inline = (train(**USES[use]("threshold"), engine={"name": name}) for name in ("stacked", "inline"))
+    stacked = train(**USES[use]("threshold"), engine={"name": "stacked", "lockstep": False})
+    inline = train(**USES[use]("threshold"))
     assert stacked.steps.sent_bytes_total.equals(inline.steps.sent_bytes_total)
     torch.testing.assert_close(stacked.parameters, inline.parameters, rtol=0, atol=1e-9)
 
@@ -257,7 +258,7 @@ def test_dry_run_requires_expected_ratio(changes, key):
 
 
 def test_stacked_workers_in_lockstep_run_one_at_a_time(train):
-    run = train(wire={"grads": "threshold"}, engine={"name": "stacked", "lockstep": True})
+    run = train(wire={"grads": "threshold"}, engine={"name": "stacked"})
     assert_same_run(run, train(wire={"grads": "threshold"}))
 
 
