@@ -63,7 +63,7 @@ def test_the_ranking_leads_with_the_fastest_method(compared):
 def test_methods_quote_a_published_loss_or_are_listed_without_one(compared):
     _, output, methods = compared
     quoted = {label for label, method in methods.items() if method["published"]}
-    assert quoted == {"Muon", "DiLoCo", "Streaming DiLoCo", "MuLoCo"}
+    assert quoted == {"Muon", "DiLoCo", "Streaming DiLoCo", "MuLoCo", "MuLoCo, tuned"}
     assert "MuLoCo: 3.222 vs. 3.158 at 150M parameters, 3B tokens, 16 replicas, every 30" in output
     unknown = next(line for line in output.splitlines() if "None known" in line).partition(": ")[2]
     exact = {"AdamW", "AdamW, bf16 gradients", "AdamW, pipeline", "AdamW, one site"}
