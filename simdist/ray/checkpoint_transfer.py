@@ -95,14 +95,15 @@ class CheckpointActor(Actor):
         """Call ``restore(archives, *arguments)``, given stored blocks or references to archives in the object store."""
         import ray
 
-        received: Any = self._received
+        received = self._received
         self._received = {}
-        archives = [
-            replace(one, contents=ChainMap(received, one.contents))  # type: ignore[arg-type]
-            if isinstance(one, StoredBlock)
-            else ray.get(one)
-            for one in blocks
-        ]
+
+        def add_received(block: StoredBlock) -> StoredBlock:
+            # Merging the mappings would download all parts at once. ChainMap's type asks for mutable ones.
+            sources: list[Any] = [received, block.contents]
+            return replace(block, contents=ChainMap(*sources))
+
+        archives = [add_received(one) if isinstance(one, StoredBlock) else ray.get(one) for one in blocks]
         return self.restore(archives, *arguments)
 
 

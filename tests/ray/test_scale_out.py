@@ -5,6 +5,7 @@ import os
 import re
 import sys
 import tempfile
+from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
@@ -51,21 +52,29 @@ checkpoint_transfer.write_new_file = write_own_file
 """
 
 
-def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
-    (tmp_path / "scenario.yaml").write_text(SCENARIO)
-    os.mkfifo(tmp_path / "pipe")
-    (tmp_path / ".rayignore").write_text("pipe")
+@contextmanager
+def pause_run(work, scenario):
+    """Start a run on three hosts, and yield the hosts, the paused driver and its output so far."""
+    (work / "scenario.yaml").write_text(scenario)
+    os.mkfifo(work / "pipe")
+    (work / ".rayignore").write_text("pipe")
     with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(3, Path(folder)) as (head, *nodes):
         address = f"{head.address}:{PORT}"
         head.ray("--head", "--port", str(PORT), "--include-dashboard=false")
         for node in nodes:
             node.ray("--address", address)
-        with head.begin(sys.executable, "-c", DRIVER, address, cwd=tmp_path) as running:
+        with head.begin(sys.executable, "-c", DRIVER, address, cwd=work) as running:
             before = "".join(takewhile(lambda line: "paused" not in line, running.stdout))
-            assert (tmp_path / "paused").exists(), before
-            nodes[-1].end()
-            (tmp_path / "pipe").write_text("")
-            after = running.stdout.read()
+            assert (work / "paused").exists(), before
+            yield (head, *nodes), running, before
+
+
+def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
+    with pause_run(tmp_path, SCENARIO) as ((head, *nodes), running, before):
+        nodes[-1].end()
+        (tmp_path / "pipe").write_text("")
+        after = running.stdout.read()
+        running.wait()
         assert running.returncode == 0, after
         assert re.search(r"3 Ray actors .* 3 of 3 nodes, with 3 of 3 CPUs, connected by gloo", before), before
         assert "resuming after step 2" in after
@@ -103,21 +112,12 @@ def test_actors_store_their_tensors_at_the_url(tmp_path):
 
 @pytest.mark.exhaustive
 def test_gloo_reports_a_firewall_that_closes_during_a_run(tmp_path):
-    (tmp_path / "scenario.yaml").write_text(SCENARIO + "engine: {name: ray, retries: 0}")
-    os.mkfifo(tmp_path / "pipe")
-    (tmp_path / ".rayignore").write_text("pipe")
-    with tempfile.TemporaryDirectory(dir="/tmp", prefix="sd") as folder, hosts(3, Path(folder)) as (head, *nodes):
-        address = f"{head.address}:{PORT}"
-        head.ray("--head", "--port", str(PORT), "--include-dashboard=false")
+    with pause_run(tmp_path, SCENARIO + "engine: {name: ray, retries: 0}") as ((_, *nodes), running, before):
+        # The nodes still reach the head, so Ray itself notices nothing.
         for node in nodes:
-            node.ray("--address", address)
-        with head.begin(sys.executable, "-c", DRIVER, address, cwd=tmp_path) as running:
-            before = "".join(takewhile(lambda line: "paused" not in line, running.stdout))
-            assert "connected by gloo" in before
-            # The nodes still reach the head, so Ray itself notices nothing.
-            for node in nodes:
-                node.isolate(True)
-            (tmp_path / "pipe").write_text("")
-            after = running.communicate(timeout=180)[0]
+            node.isolate(True)
+        (tmp_path / "pipe").write_text("")
+        after = running.communicate(timeout=180)[0]
+    assert "connected by gloo" in before
     assert running.returncode != 0
     assert "WorkersLost" in after, after
