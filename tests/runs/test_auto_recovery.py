@@ -70,27 +70,39 @@ class MortalTask(TeacherTask):
 """
 
 #: a simdist whose process is killed at the n-th time it touches the disk for a checkpoint
+# Arguments: a step, and the fraction of its checkpoint's writes after which the process is killed.
 TORN = """
 import os, signal, sys
+from collections import Counter
 from simdist.commands import cli
 from simdist.results.io import checkpoints
 
-left = int(sys.argv.pop(1))
+last_step = int(sys.argv.pop(1))
+fraction = float(sys.argv.pop(1))
+write_checkpoint = checkpoints.CheckpointManager.write
+writes = Counter()
+saving = None
+
+def write(manager, step, *arguments, **options):
+    global saving
+    saving = step
+    write_checkpoint(manager, step, *arguments, **options)
+    saving = None
 
 def counted(work):
     def done(*arguments):
-        global left
-        left -= 1
-        if left == 0:
+        if saving == last_step and writes[saving] == int(fraction * writes[saving - 1]):
             # some bytes are on the disk, the rest is not
             if isinstance(arguments[-1], bytes):
                 arguments[0].write_bytes(arguments[-1][: len(arguments[-1]) // 2])
             os.kill(os.getpid(), signal.SIGKILL)
+        writes[saving] += 1
         return work(*arguments)
     return done
 
-for name in ("write_whole", "sync"):
-    setattr(checkpoints, name, counted(getattr(checkpoints, name)))
+checkpoints.CheckpointManager.write = write
+checkpoints.write_whole = counted(checkpoints.write_whole)
+os.fsync = counted(os.fsync)
 cli.main()
 """
 
@@ -264,8 +276,8 @@ def test_resume_skips_a_corrupt_checkpoint_after_a_kill_during_save(
     file = tmp_path / "scenario.yaml"
     chosen = scenario(project, {"name": "inline"}, 1)
     file.write_text(dump_yaml({**chosen.to_dict(), "checkpoint": {"every": 1, "keep": 9}}))
-    # a checkpoint takes nine of them; two are whole by then
-    killed = warm_python.run("-c", TORN, draw.randint(19, 60), "run", file, "--trust", "--out", tmp_path / "run")
+    moment = (draw.randint(3, STEPS - 1), draw.random())
+    killed = warm_python.run("-c", TORN, *moment, "run", file, "--trust", "--out", tmp_path / "run")
     assert killed.returncode == -signal.SIGKILL, killed.stderr
     whole = sorted((tmp_path / "run" / "checkpoints").glob("step-*"))
     assert len(whole) >= 2
