@@ -7,7 +7,10 @@ from functools import partial
 import pytest
 import ray
 import torch
+from typer.testing import CliRunner
 
+from simdist.commands.cli import app
+from simdist.commands.declarations import training
 from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock
 from simdist.errors import RunError
 from simdist.files import block_files
@@ -140,6 +143,17 @@ def test_a_damaged_part_at_the_url_is_never_restored(tmp_path, monkeypatch):
         restore_from_url(tmp_path.as_uri(), LocalGroup(range(1)))
     part.unlink()
     assert restore_from_url(tmp_path.as_uri(), LocalGroup(range(1))) is None
+
+
+@pytest.mark.parametrize(("options", "downloaded"), [([], 2), (["--ray-address=10.0.0.1:6379"], 0)])
+def test_resuming_on_a_cluster_leaves_the_tensors_at_the_url(tmp_path, monkeypatch, options, downloaded):
+    save_to_url(tmp_path.as_uri(), LocalGroup(range(1)), [1])
+    parts = []
+    monkeypatch.setattr("simdist.runs.resume.resume", lambda folder, *_, **__: parts.extend(folder.rglob("part-*")))
+    monkeypatch.setattr(training, "_preload_ray_workers", lambda *_: None)
+    monkeypatch.setattr(training, "_read_result", lambda *_: {})
+    assert CliRunner().invoke(app, ["resume", tmp_path.as_uri(), *options]).exit_code == 0
+    assert len(parts) == downloaded
 
 
 def test_a_url_is_reachable_only_with_the_drivers_token(tmp_path):
