@@ -31,7 +31,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-lowest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-torchtitan test-lowest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -72,6 +72,13 @@ test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaust
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
 	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device --all-cases -m "slow or gpu or not slow"
+
+# Its own requirements would downgrade datasets, and the test needs none of the others.
+TITAN := torchtitan==0.3.0 spmd_types==0.2.3 torch_checkpointing torchdata triton tyro typeguard docstring_parser einops
+
+test-torchtitan: $(STAMP) ## train, save and resume with simdist.optim in torchtitan (Linux; not in CI)
+	test -d build/torchtitan || $(BIN)/python -m pip install --quiet --no-deps --target build/torchtitan $(TITAN)
+	PYTHONPATH="$(CURDIR)/build/torchtitan" $(BIN)/python -m pytest -n0 -m slow tests/optim/test_trainers.py -k torchtitan
 
 test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)
 	$(subst $(BIN),$(LOWEST)/bin,$(PYTEST)) -o filterwarnings= $(LOWEST_TESTS)

@@ -74,7 +74,7 @@ PACKAGES = {
     "timing": "program codecs communication network files",
     # Execution
     "engines": "program codecs exchange communication timing files machine",
-    "optim": "program codecs aggregation optimizers engines",
+    "optim": "program codecs aggregation optimizers workloads parallelism engines",
     "launcher": "program codecs workloads communication engines machine",
     "ray": "program engines launcher files machine",
     # Settings

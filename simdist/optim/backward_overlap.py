@@ -18,9 +18,9 @@ from threading import Thread
 from typing import NamedTuple, Protocol, cast
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
+from simdist.optim.collectives import AxisGroups
 from simdist.optim.encoding import Encoding
 from simdist.optim.param_stack import ParamStack, UpdateSettings
 from simdist.optim.process_groups import ProcessGroups
@@ -57,7 +57,7 @@ class BackwardOverlap:
     def __init__(self, source: StepSource, groups: ProcessGroups) -> None:
         self._source = weakref.ref(source)
         self._groups = groups
-        self._own_groups: dict[int, dict[str, dist.ProcessGroup]] = {}
+        self._own_groups: dict[int, AxisGroups] = {}
         self._hooks: dict[Tensor, torch.utils.hooks.RemovableHandle] = {}
         weakref.finalize(self, _remove_hooks, self._hooks)
         self._arrivals: Counter[Tensor] = Counter()
@@ -73,7 +73,11 @@ class BackwardOverlap:
         self._device = torch.device("cpu")
 
     def expect(self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None) -> None:
-        """Prepare for a step like the one that just ended, which updated ``stacks`` with the gradients of ``used``."""
+        """Prepare for a step like the one that just ended, which updated ``stacks`` with the gradients of ``used``.
+
+        Args:
+            encoding: The codecs and compressors of the next step.
+        """
         if self._is_given_up:
             return
         by_bucket = defaultdict(list)
@@ -92,7 +96,7 @@ class BackwardOverlap:
                 self._own_groups[bucket] = self._groups.duplicate()
         self._expected = self._arrivals
         self._arrivals = Counter()
-        self._encoding = None if encoding is None else encoding.begin_step()
+        self._encoding = encoding
 
     def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> list[StepProgram]:
         """Return the computed step of each bucket, or nothing if the caller must compute the step itself.

@@ -27,16 +27,27 @@ from simdist.program.requests import (
 T = TypeVar("T")
 
 
+class AxisGroups(dict[str, dist.ProcessGroup]):
+    """The process group of each mesh axis, by name.
+
+    Attributes:
+        sent: The axis and this rank's bytes of each collective so far. Several threads may append to it.
+    """
+
+    def __init__(self, groups: Mapping[str, dist.ProcessGroup], sent: list[tuple[str, float]] | None = None) -> None:
+        super().__init__(groups)
+        self.sent = [] if sent is None else sent
+
+
 def run_program(
     program: Coroutine[Any, Any, T],
-    groups: Mapping[str, dist.ProcessGroup],
+    groups: AxisGroups,
     factor_dtype: torch.dtype | None = None,
     fuses: bool = False,
 ) -> T:
     """Run ``program`` to its end and return its result. The collectives of a wave are in flight concurrently.
 
     Args:
-        groups: The process group of each mesh axis, by name.
         factor_dtype: The dtype in which a rule's payloads of kind ``factors`` are sent and summed, if not their own.
         fuses: Whether a wave's all-gathers on one axis become one, and likewise its all-reduces of each dtype. A
             process group runs its collectives in turn, so each would otherwise wait for the link's latency.
@@ -57,13 +68,14 @@ def run_program(
 
 
 def _run_wave(
-    wave: Wave, groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None, fuses: bool
+    wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
 ) -> tuple[Tensor | None, ...]:
     """Start the collectives of a wave, wait for all, and return the result of each request."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
         if not isinstance(request, Compute):  # that only describes work for the simulated clock
             message = _make_message(request, groups, factor_dtype)
+            groups.sent.append((message.request.axis.name, message.sent_bytes))
             batches[message.fusion_key if fuses and message.fusion_key else index][index] = message
     pending = [_start_batch([*batch.values()], groups) for batch in batches.values()]
     results: list[Tensor | None] = [None] * len(wave)
@@ -94,6 +106,13 @@ class _Message(NamedTuple):
             return self.request.axis.name, self.sent.device
         return (self.request.axis.name, self.sent.device, self.sent.dtype) if isinstance(self.request, Reduce) else None
 
+    @property
+    def sent_bytes(self) -> float:
+        """The bytes that a rank sends on a ring, in the mean over the ranks."""
+        size = self.request.axis.size
+        copies = size if self.is_gathered else 2 if isinstance(self.request, Reduce) else 1
+        return self.sent.nbytes * copies * (size - 1) / size
+
     def finish(self, received: Tensor) -> Tensor:
         """Return the request's result, given the output of :func:`_start_collective` or one like it."""
         request = self.request
@@ -108,9 +127,7 @@ class _Message(NamedTuple):
         return result / request.axis.size if isinstance(request, Reduce | ReduceScatter) and request.mean else result
 
 
-def _make_message(
-    request: Request, groups: Mapping[str, dist.ProcessGroup], factor_dtype: torch.dtype | None
-) -> _Message:
+def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtype | None) -> _Message:
     if not isinstance(request, Collective):
         raise ProgramError(f"got a {type(request).__name__} request from an optimizer; expected only collectives")
     if request.axis.name not in groups:
@@ -120,7 +137,7 @@ def _make_message(
     return _Message(request, x.to(factor_dtype) if factor_dtype is not None and is_factor else x)
 
 
-def _start_batch(messages: list[_Message], groups: Mapping[str, dist.ProcessGroup]) -> Callable[[], list[Tensor]]:
+def _start_batch(messages: list[_Message], groups: AxisGroups) -> Callable[[], list[Tensor]]:
     """Start one collective for ``messages``, and return a function that waits for the output of each."""
     first = messages[0]
     parts = [message.sent for message in messages]

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import warnings
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
-from copy import copy, deepcopy
+from collections.abc import Collection, Coroutine, Iterator, Mapping, Sequence
+from copy import copy
+from itertools import chain
 from math import prod
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import torch
-import torch.distributed as dist
 from pydantic import ValidationError
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
@@ -22,7 +23,13 @@ from simdist.engines.payload_encoding import RequestCodec
 from simdist.engines.worker_encoding import run_encoded
 from simdist.errors import InputError, ProgramError
 from simdist.optim.param_stack import ParamStack, to_local
+from simdist.optim.param_state import ONE_FILE_HINT
 from simdist.optim.process_groups import ProcessGroups
+from simdist.optim.rank_state import Entries
+from simdist.optim.state_views import State
+from simdist.parallelism.resharding.compression_states import reshard_compression_state
+from simdist.parallelism.resharding.tensors import NoteFn
+from simdist.program import MeshShape
 from simdist.program.interception import intercept
 from simdist.program.purity_checks import isolate_inputs
 from simdist.program.requests import Collective, Request
@@ -30,11 +37,10 @@ from simdist.program.state_serialization import from_plain, iter_tensors, to_pla
 from simdist.settings import Settings, describe_first_error
 
 T = TypeVar("T")
-Entries = dict[Tensor, dict[str, Any]]
 Batch = list[tuple[Tensor, Aggregation, ReductionContext]]
 
 _STEP_KEY = "encoding_step"
-_STATE_KEY = "compression@"
+_STATE_KEY = re.compile(r"compression@replica\d+of(\d+)@shard\d+of(\d+)")
 
 
 class _Arguments(Settings):
@@ -49,12 +55,17 @@ class Target(NamedTuple):
     role: str
     lr: float
 
+    @classmethod
+    def from_group(cls, stack: ParamStack, role: str, lr: float) -> Target:
+        """Return the target for a stack in a parameter group with this role."""
+        return cls(stack, "matrix" if role == "stacked" else role, lr)
+
 
 class Encoding:
-    """The codecs and the compressor of one optimizer.
+    """The codecs and the compressor of one optimizer. Their state is in the optimizer's ``state``.
 
     Attributes:
-        step: The number of steps begun, which keys the codecs' noise.
+        step: The number of the step for which :meth:`begin_step` made this copy, which keys the codecs' noise.
 
     Raises:
         InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
@@ -72,7 +83,10 @@ class Encoding:
         self._method: Aggregation | None = arguments.compression
         self._groups = groups
         self._seed = seed
-        self._states: dict[str, Any] = {}
+        #: The latest state of each parameter, which gives the plain data in the optimizer's ``state`` its classes.
+        self._templates: dict[tuple[str, torch.dtype, torch.device], Any] = {}
+        self._entries: State = {}
+        self._results: Entries = {}
         if self._method is not None or "grads" in self.wire:
             groups.require_replicas("wire.grads" if self._method is None else "compression")
         if self._method is not None:
@@ -91,11 +105,28 @@ class Encoding:
         """Whether the compressor compares the gradients of the whole model."""
         return self._method is not None and self._method.whole
 
-    def begin_step(self) -> Encoding:
-        """Return a copy for the next step, which replaces this object if that step is kept."""
+    def create_state(self, target: Target) -> Entries:
+        """Return what each parameter's entry in the optimizer's ``state`` holds before the first step."""
+        entries: Entries = {param: {_STEP_KEY: torch.tensor(0)} for param in target.stack.params.values()}
+        for param, method, link in self._iter_compressed([target]):
+            initial = _initialize(param, method, link)
+            self._templates.setdefault((link.name, param.dtype, param.device), initial)
+            if _has_content(plain := to_plain(initial)):
+                entries[param][_make_key(link)] = plain
+        return entries
+
+    def begin_step(self, state: State) -> Encoding:
+        """Return a copy for the next step, which reads ``state`` but does not change it until :meth:`commit`."""
         following = copy(self)
-        following.restore(self.step + 1, dict(self._states))
+        following.step = read_step(state) + 1
+        following._entries = state
+        following._results = {}
         return following
+
+    def commit(self, params: Collection[Tensor]) -> None:
+        """Write the compressors' new states, and count the step in the entries of ``params``."""
+        for param, step in zip(params, torch.full([len(params)], self.step).unbind(), strict=True):
+            self._entries[param].update({_STEP_KEY: step} | self._results.get(param, {}))
 
     def check_groups(self, targets: Sequence[Target]) -> None:
         """Raise InputError if a group's pattern matches no parameter, and warn about groups without effect."""
@@ -140,11 +171,19 @@ class Encoding:
         states = {link.name: self._get_state(param, method, link) for param, _, link in batch}
         (named, states), _ = isolate_inputs(method, (named, states))
         means, new = await method.combine(named, states, {link.name: link for _, _, link in batch})
-        self._states |= states | new
+        for param, _, link in batch:
+            state = self._templates[link.name, param.dtype, param.device] = new.get(link.name, states[link.name])
+            if _has_content(plain := to_plain(state)):
+                self._results[param] = {_make_key(link): plain}
         return {param: link.shaped(link.clean(link.flat(means[link.name]))) for param, _, link in batch}
 
     def _get_state(self, param: Tensor, method: Aggregation, link: ReductionContext) -> Any:
-        return self._states[link.name] if link.name in self._states else _initialize(param, method, link)
+        template = self._templates[link.name, param.dtype, param.device]
+        if (plain := self._entries[param].get(_make_key(link))) is None:
+            return template
+        dtypes = {x.dtype for x in iter_tensors(template)}  # they change with the model's
+        plain = tree_map_only(Tensor, lambda x: x if x.dtype in dtypes else x.to(param.dtype), plain)
+        return _restore(template, plain, method, link)
 
     def _iter_compressed(self, targets: Sequence[Target]) -> Iterator[tuple[Tensor, Aggregation, ReductionContext]]:
         if self._method is None or self._groups.replicas.size == 1:
@@ -164,60 +203,79 @@ class Encoding:
                 link = ReductionContext(axis, worker, name, shape, False, self.step, lr, real, full_shape, role=role)
                 yield param, method, link
 
-    def export_state(self, targets: Sequence[Target], of_all_replicas: bool) -> Entries:
-        """Return what to add to each parameter's entry of a ``state_dict()``. ``of_all_replicas`` communicates."""
-        params = {name: param for target in targets for name, param in target.stack.params.items()}
-        entries: Entries = {param: {_STEP_KEY: torch.tensor(self.step)} for param in params.values()}
-        own = {}
-        for param, method, link in self._iter_compressed(targets):
-            if _has_content(plain := to_plain(self._get_state(param, method, link))):
-                own[link.name, _make_key(link)] = plain
-        gathered = [own]
-        if of_all_replicas and own:
-            gathered *= self._groups.replicas.size
-            dist.all_gather_object(gathered, tree_map_only(Tensor, Tensor.cpu, own), self._groups.by_axis["replicas"])
-        for states in gathered:
-            for (name, key), plain in states.items():
-                entries[params[name]][key] = plain
-        return entries
+    def select_state(self, targets: Sequence[Target], saved: Entries, is_own: bool) -> Entries:
+        """Return this rank's part of a checkpoint. A compressor that it did not have starts afresh.
 
-    def read_state(self, targets: Sequence[Target], saved: Entries) -> tuple[int, dict[str, Any]]:
-        """Return the arguments for :meth:`restore`. A compressor that the checkpoint did not have starts afresh.
+        Args:
+            is_own: Whether no other rank or mesh is recorded as the checkpoint's origin.
 
         Raises:
-            InputError: If a compressor's state belongs to another rank, mesh or method.
+            InputError: If a compressor's state belongs to another method, or lacks ranks that this one needs.
         """
-        states = {}
+        step = read_step(saved)
+        selected: Entries = {param: {_STEP_KEY: torch.tensor(step)} for param in saved}
+        notes: set[str] = set()
         for param, method, link in self._iter_compressed(targets):
-            found = [key for key in saved.get(param, ()) if str(key).startswith(_STATE_KEY)]
-            if not found:
+            found = {key: x for key, x in saved.get(param, {}).items() if _STATE_KEY.fullmatch(str(key))}
+            # PyTorch's unflattening gives an empty dict for a key that the checkpoint lacks.
+            if not found or (is_own and not any(map(_has_content, found.values()))):
                 continue
-            if (key := _make_key(link)) not in found:
-                raise InputError(
-                    f"got the state {found} for {link.name!r}; expected {key!r}. Load this rank's state_dict() or a "
-                    "merged_state_dict() on the same mesh, or delete these keys to restart the compressor"
-                )
             initial = _initialize(param, method, link)
-            try:
-                states[link.name] = from_plain(initial, deepcopy(saved[param][key]))
-            except ProgramError as error:
-                raise InputError(f"cannot use the state {key!r} of {link.name!r} for {method.name}: {error}") from None
-            got, expected = ([tuple(x.shape) for x in iter_tensors(one)] for one in (states[link.name], initial))
+            plain = _select_rank(found, to_plain(initial), method, link, notes.add)
+            state = _restore(initial, plain, method, link)
+            got, expected = ([tuple(x.shape) for x in iter_tensors(one)] for one in (state, initial))
             if got != expected and type(method).__module__.startswith("simdist."):  # a user's state may grow
-                raise InputError(f"got the shapes {got} in the state {key!r} of {link.name!r}; expected {expected}")
-        return max((int(entry.get(_STEP_KEY, 0)) for entry in saved.values()), default=0), states
-
-    def restore(self, step: int, states: dict[str, Any]) -> None:
-        """Continue from the result of :meth:`read_state`."""
-        self.step = step
-        self._states = states
+                raise InputError(f"got the shapes {got} in the compression state of {link.name!r}; expected {expected}")
+            selected[param][_make_key(link)] = plain
+        for note in sorted(notes):
+            warnings.warn(f"compression: {note}", stacklevel=1)
+        return selected
 
 
-def strip_encoding_state(entry: Any) -> Any:
-    """Return a parameter's saved entry without the keys of :meth:`Encoding.export_state`."""
-    if not isinstance(entry, Mapping):
-        return entry
-    return {key: x for key, x in entry.items() if key != _STEP_KEY and not str(key).startswith(_STATE_KEY)}
+def read_step(entries: Mapping[Tensor, Mapping[str, Any]]) -> int:
+    """Return the number of steps that the codecs have taken."""
+    # PyTorch's unflattening gives a missing key an empty dict.
+    return max((int(entry.get(_STEP_KEY) or 0) for entry in entries.values()), default=0)
+
+
+def strip_encoding_state(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a parameter's saved entry without the keys of :class:`Encoding`."""
+    return {key: x for key, x in entry.items() if key != _STEP_KEY and not _STATE_KEY.fullmatch(str(key))}
+
+
+def _select_rank(
+    found: Mapping[str, Any], initial: Any, method: Aggregation, link: ReductionContext, note: NoteFn
+) -> Any:
+    """Return this rank's plain state among those ``found`` in an entry, converted if they are from another mesh."""
+    mesh = link.worker.mesh
+    own = MeshShape(mesh.replicas.size, mesh.shards.size)
+    meshes = {MeshShape(*map(int, match.groups())) for match in map(_STATE_KEY.fullmatch, found) if match}
+    # PyTorch's loaders fill the keys that a checkpoint lacks from the optimizer itself, so another mesh comes first.
+    old = next(iter(meshes - {own}), own)
+    keys = [[_format_key(replica, shard, old) for shard in range(old.shards)] for replica in range(old.replicas)]
+    for key in [_make_key(link)] if old == own else chain.from_iterable(keys):
+        if key not in found:
+            raise InputError(
+                f"got the state {list(found)} for {link.name!r}; expected {key!r}. Load this rank's state_dict(), or "
+                f"delete these keys to restart the compressor. {ONE_FILE_HINT}"
+            )
+    if old == own:
+        return found[_make_key(link)]
+    assert mesh.replicas.index is not None
+    assert mesh.shards.index is not None
+    grid = [[found[key] for key in row] for row in keys]
+    states = reshard_compression_state(
+        method, False, grid, [[initial] * own.shards] * own.replicas, link._full_shape, note
+    )
+    return states[mesh.replicas.index][mesh.shards.index]
+
+
+def _restore(template: Any, plain: Any, method: Aggregation, link: ReductionContext) -> Any:
+    try:
+        return from_plain(template, plain)
+    except ProgramError as error:
+        key = _make_key(link)
+        raise InputError(f"cannot use the state {key!r} of {link.name!r} for {method.name}: {error}") from None
 
 
 def _initialize(param: Tensor, method: Aggregation, link: ReductionContext) -> Any:
@@ -230,6 +288,8 @@ def _has_content(plain: Any) -> bool:
 
 def _make_key(link: ReductionContext) -> str:
     mesh = link.worker.mesh
-    return (
-        f"{_STATE_KEY}replica{mesh.replicas.index}of{mesh.replicas.size}@shard{mesh.shards.index}of{mesh.shards.size}"
-    )
+    return _format_key(mesh.replicas.index, mesh.shards.index, MeshShape(mesh.replicas.size, mesh.shards.size))
+
+
+def _format_key(replica: int | None, shard: int | None, mesh: MeshShape) -> str:
+    return f"compression@replica{replica}of{mesh.replicas}@shard{shard}of{mesh.shards}"

@@ -6,6 +6,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
+from glob import escape
 from operator import is_
 from typing import Any
 
@@ -24,6 +25,8 @@ from simdist.optim.roles import (
 )
 from simdist.optim.wrappers import FLATTENED_HINT, accepts_flat_params, check_not_flattened, is_called_from
 from simdist.optimizers import Rule
+from simdist.optimizers.param_groups import check_parameter
+from simdist.program import MeshShape
 
 
 class GroupBuilder:
@@ -60,6 +63,8 @@ class GroupBuilder:
             name, param = item if isinstance(item, tuple) else (None, item)
             check_new_parameter(param, self.names)
             self.names[param] = name = choose_name(name, self.names.values())
+            if self._inferred_roles.get(param) == "stacked" and "role" not in param_group:
+                self._check_stacked(rule, param)
             by_role[self._choose_role(param, param_group)].append(param)
             if needs_shapes and "role" not in param_group and not any(fnmatchcase(name, p) for p in self._patterns):
                 self._unassigned.add(param)
@@ -146,6 +151,30 @@ class GroupBuilder:
             if key not in self._reported_keys:
                 warnings.warn(message, stacklevel=1)
                 self._reported_keys |= {key}
+
+    def list_estimates(self) -> dict[str, str]:
+        """Return the role of each parameter, by name, that was estimated and not given."""
+        return {
+            name: self._inferred_roles[param]
+            for param, name in self.names.items()
+            if param in self._inferred_roles and not any(fnmatchcase(name, pattern) for pattern in self._patterns)
+        }
+
+    def _check_stacked(self, rule: Rule, param: Tensor) -> None:
+        """Make an estimated stack of matrices a vector, with a warning, if the rule does not support it."""
+        name = self.names[param]
+        try:
+            shape = tuple(param.shape)
+            check_parameter(rule.rule_for("matrix").suited(shape), shape, name, MeshShape(1, 1))
+        except InputError:
+            del self._inferred_roles[param]
+            if not any(fnmatchcase(name, pattern) for pattern in self._patterns):
+                self._patterns[escape(name)] = "vector"
+                warnings.warn(
+                    f"{rule.name} cannot train {name!r} as a stack of matrices, so it has the role 'vector'. Confirm "
+                    f"with roles={{{name!r}: 'vector'}}",
+                    stacklevel=1,
+                )
 
     def _choose_role(self, param: Tensor, group: Mapping[str, Any]) -> str:
         return choose_role(self.names[param], param, self._patterns, group.get("role", self._inferred_roles.get(param)))

@@ -6,25 +6,31 @@ import warnings
 import weakref
 from abc import ABC
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from copy import deepcopy
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import Any, SupportsIndex, TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
+from simdist.optim.averaging_check import compare_with_neighbor, compute_checksum
 from simdist.optim.backward_overlap import BackwardOverlap
-from simdist.optim.collectives import run_program
-from simdist.optim.encoding import Encoding, Target, strip_encoding_state
+from simdist.optim.checkpoint_loading import match_groups, select_entries
+from simdist.optim.collectives import AxisGroups, run_program
+from simdist.optim.encoding import Encoding, Target, read_step
 from simdist.optim.group_builder import GroupBuilder
-from simdist.optim.group_settings import ParamGroup, make_rule
+from simdist.optim.group_settings import make_rule
 from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
+from simdist.optim.rank_state import Entries, ExportedTensors, Origin, gather_entries, select_rank_keys, split_origin
+from simdist.optim.reduction_takeover import disable_fsdp_reduction
+from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.step_program import StepProgram
@@ -42,6 +48,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     #: Class attributes, because earlier pickles lack them.
     _encoding: Encoding | None = None
     _overlap: BackwardOverlap | None = None
+    _consolidated: Entries | None = None
+    _exported: ExportedTensors | None = None
+    _has_compared_gradients = False
+    _sent_bytes: Mapping[str, int] = {}
 
     def __init__(
         self,
@@ -82,7 +92,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         module = params if isinstance(params, nn.Module) else None
         self._module = None if module is None else weakref.ref(module)
         self._builder = GroupBuilder(module, roles or {})
-        self._cache = StackCache(self._builder.names, self._process_groups, seed, buckets)
+        self._cache = StackCache(self._builder.names, self._process_groups, seed, buckets, self._encoding)
         if self._builder.is_partition and replicas is not None:
             raise InputError("replicas: got a value under ZeroRedundancyOptimizer, whose ranks differ; expected None")
         # Cyclic schedulers require the key "momentum". None stands for each rule's own value.
@@ -91,9 +101,22 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().__init__(name_parameters(params) if isinstance(params, nn.Module) else params, defaults)
         self._is_constructed = True
         self._builder.check_arguments(rule)
+        modules = [x for x in (params, replicas) if isinstance(x, nn.Module)]
+        hybrid = self._process_groups.accept_hybrid_groups(modules, self._builder.names)
         self._refresh()
+        disable_fsdp_reduction(hybrid)
         self._process_groups.disable_ddp_reduction(self._builder.names)
         self._create_overlap()
+        if module is not None:
+            schedule_role_check(module, self._builder.list_estimates())
+
+    @property
+    def sent_bytes(self) -> dict[str, int]:
+        """The bytes that this rank sent for the last step, by axis, such as ``{"replicas": 4096, "shards": 512}``.
+
+        They are counted for ring collectives, like the ledger's ``sent_bytes_per_worker``, and without FSDP's own.
+        """
+        return dict(self._sent_bytes)
 
     def _create_overlap(self) -> None:
         """Let buckets start during the backward pass, if there are several and nothing needs all gradients at once."""
@@ -131,11 +154,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
     def _list_targets(self, stacks: Sequence[ParamStack] | None = None) -> list[Target]:
-        targets = []
-        for stack in self._cache.stacks if stacks is None else stacks:
-            group = self.param_groups[stack.group]
-            targets.append(Target(stack, "matrix" if group["role"] == "stacked" else group["role"], float(group["lr"])))
-        return targets
+        groups = {stack: self.param_groups[stack.group] for stack in (self._cache.stacks if stacks is None else stacks)}
+        return [Target.from_group(stack, group["role"], float(group["lr"])) for stack, group in groups.items()]
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -151,35 +171,54 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._refresh(collective=True)
         names, groups = self._builder.names, self._process_groups
         self._builder.check_before_step(self.rule, self.param_groups, groups)
+        groups.check_late_start()
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         fixed |= {"buckets": self._cache.buckets}
         self._builder.report_unused_keys(self.rule, self.param_groups, fixed)
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         is_finite = not isinstance(found_inf, Tensor) or unscale_gradients(names, groups, found_inf, scale)
         grads = collect_gradients(self._cache.stacks, groups, self._find_unused) if is_finite else {}
-        if is_finite and self._encoding is not None and not self._encoding.step:  # a script can add groups until now
+        if is_finite and self._encoding is not None and not read_step(self.state):  # groups can be added until now
             self._encoding.check_groups(self._list_targets())
-        if is_finite and not grads and self._module is not None and (module := self._module()) is not None:
-            check_not_replaced(module, names)
+        if self._module is not None and (module := self._module()) is not None:
+            cancel_role_check(module)
+            if is_finite and not grads:
+                check_not_replaced(module, names)
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
         programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
         if is_finite:
-            for program in programs or [self._run_step(stacks, grads)]:
-                self._encoding = program.encoding
-                for update in program.updates:
-                    update.commit()
-        for views in active:
-            views.publish(self.state, stepped=True)
+            self._commit(programs or [self._run_step(stacks, grads)])
+        for views in self._cache.views:
+            views.publish(self.state, stepped=views in active)
+        self._consolidated = None
+        self._sent_bytes = groups.collect_sent_bytes()
         if self._overlap is not None:
-            self._overlap.expect(stacks, grads, self._encoding)
+            self._overlap.expect(stacks, grads, self._begin_encoding())
         return loss
 
+    def _begin_encoding(self) -> Encoding | None:
+        return None if self._encoding is None else self._encoding.begin_step(self.state)
+
     def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> StepProgram:
-        program = self._prepare_step(stacks, None if self._encoding is None else self._encoding.begin_step())
+        program = self._prepare_step(stacks, self._begin_encoding())
         run = program.run_in_turn if self._cache.buckets is None else program.run_in_exchanges
-        run(grads, self._process_groups.by_axis)
+        groups = self._process_groups.by_axis
+        with ExitStack() as checks:
+            is_due = self._process_groups.replicas.size > 1 and not self._has_compared_gradients
+            if is_due and (checksum := compute_checksum(grads.values())) > 0:
+                self._has_compared_gradients = True
+                checks.enter_context(compare_with_neighbor(checksum, groups["replicas"]))
+            run(grads, groups)
         return program
+
+    def _commit(self, programs: Sequence[StepProgram]) -> None:
+        for program in programs:
+            for update in program.updates:
+                update.commit()
+        # The programs of one step share their encoding.
+        if (encoding := programs[0].encoding) is not None:
+            encoding.commit([param for stack in self._cache.stacks for param in stack.params.values()])
 
     def _prepare_step(self, stacks: Sequence[ParamStack], encoding: Encoding | None) -> StepProgram:
         updates = [stack.prepare_update(self._read_settings(stack)) for stack in stacks]
@@ -244,66 +283,98 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, without communication, for ``torch.save`` or ``torch.distributed.checkpoint``.
 
-        With ``replicas``, each has its own residuals, so all must save, unless one saves :meth:`merged_state_dict`.
+        With ``replicas``, each has its own residuals. So either all ranks save, or they first call
+        :meth:`consolidate_state_dict`.
         """
-        self._refresh()
-        return self._pack_state([{}] * len(self._cache.stacks))
+        with _allow_version_counters():
+            self._refresh()
+            entries = self._export_entries([{}] * len(self._cache.stacks))
+            if self._consolidated is not None:
+                entries = {param: self._consolidated.get(param, {}) | entry for param, entry in entries.items()}
+            return self._pack_state(entries, is_complete=self._consolidated is not None)
 
-    @torch.no_grad()
+    def consolidate_state_dict(self) -> None:
+        """Send the state that differs between ranks to rank 0. All ranks must call it.
+
+        Until the next step, rank 0's ``state_dict()`` resumes every replica exactly, and can also be loaded on another
+        mesh. That takes a copy of each replica's residuals on rank 0. Lightning calls this method itself.
+        """
+        with _allow_version_counters():
+            self._refresh(collective=True)
+            entries = self._export_entries([{}] * len(self._cache.stacks))
+            groups = {axis: group for axis, group in self._process_groups.by_axis.items() if axis != "workers"}
+            for axis, group in groups.items():
+                entries = gather_entries(entries, group, over_shards=axis != "replicas", to_all=False)
+                # The first replica's other shards keep their rows, which a full state dict gathers.
+                if axis == "replicas" and group.rank():
+                    return
+        self._consolidated = {param: select_rank_keys(entry) for param, entry in entries.items()}
+
     def merged_state_dict(self) -> dict[str, Any]:
         """Return a ``state_dict()`` in which the replicas' residuals are averaged. All ranks must call it.
 
         Orth-Dion depends only on the mean residual, so one replica can save this, and any number of them can resume
-        from it with the same losses up to rounding. A rule's per-replica state that cannot be averaged is left as is.
-        The state of ``compression`` is gathered from all replicas, and needs the same mesh.
+        from it with the same losses up to rounding, including that of a ``factor_codec``. The state of ``compression``,
+        and a rule's state that cannot be averaged, are gathered from all replicas.
         """
-        self._refresh(collective=True)
-        means = run_program(together(*map(average_state, self._cache.stacks)), self._process_groups.by_axis)
-        return self._pack_state(means, merged=True)
+        groups = self._process_groups.by_axis
+        with _allow_version_counters():
+            self._refresh(collective=True)
+            means = run_program(together(*map(average_state, self._cache.stacks)), AxisGroups(groups))
+            entries = self._export_entries(means)
+            if "replicas" in groups:
+                entries = gather_entries(entries, groups["replicas"], over_shards=False, to_all=True)
+            return self._pack_state(entries, is_complete=True)
 
-    def _pack_state(self, means: Sequence[Mapping[str, Tensor]], merged: bool = False) -> dict[str, Any]:
-        encoded = {} if self._encoding is None else self._encoding.export_state(self._list_targets(), merged)
+    def _export_entries(self, means: Sequence[Mapping[str, Tensor]]) -> Entries:
+        entries = {
+            param: entry | views.strip_fields(self.state[param])
+            for views, mean in zip(self._cache.views, means, strict=True)
+            for param, entry in export_state(views.stack, mean).items()
+        }
+        # With broadcast_from_rank0, PyTorch would scramble a transposed tensor.
+        return {param: tree_map_only(Tensor, Tensor.contiguous, entry) for param, entry in entries.items()}
+
+    def _pack_state(self, entries: Entries, is_complete: bool) -> dict[str, Any]:
         # The base class packs ``self.state``, and runs the user's hooks on the result.
-        live, self.state = self.state, defaultdict(dict)
+        live = self.state
+        self.state = defaultdict(dict, entries)
         try:
-            for views, mean in zip(self._cache.views, means, strict=True):
-                for param, entry in export_state(views.stack, mean).items():
-                    self.state[param] = entry | views.strip_fields(live[param]) | encoded.get(param, {})
-            return super().state_dict()
+            packed = super().state_dict()
         finally:
             self.state = live
+        origin = None
+        if any(map(select_rank_keys, entries.values())):
+            origin = Origin.from_stacks(self._cache.stacks, is_complete)
+            origin.write(packed["param_groups"])
+        self._exported = ExportedTensors(entries, origin)
+        return packed
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load this rank's ``state_dict()``, or a :meth:`merged_state_dict`.
+        """Load this rank's ``state_dict()``, or one that is consolidated or merged, which may be from another mesh.
 
         Raises:
-            InputError: If the state belongs to another rank, rule or model. The optimizer is then unchanged.
+            InputError: If the state belongs to another rank, mesh, rule or model. The optimizer is then unchanged.
         """
         # The base class would cast counters and ranks to the dtype of the parameters.
         state_dict = dict(state_dict)
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             state_dict = pre_hook(self, state_dict) or state_dict
         self._builder.follow_edits(self.rule, self.param_groups)
-        expected, got = (
-            [(group.get("role"), len(group["params"])) for group in groups]
-            for groups in (self.param_groups, state_dict["param_groups"])
-        )
-        if got != expected:
-            raise InputError(f"got parameter groups with the roles and sizes {got}; expected {expected}")
-        keys = chain.from_iterable(group["params"] for group in state_dict["param_groups"])
-        params = chain.from_iterable(group["params"] for group in self.param_groups)
+        saved_groups, origin = split_origin(state_dict["param_groups"])
+        groups = match_groups(self.rule, self.param_groups, saved_groups)
+        keys = chain.from_iterable(group["params"] for group in saved_groups)
+        params = chain.from_iterable(group["params"] for group in groups)
         entries = state_dict["state"]
         saved = {param: entries[key] for key, param in zip(keys, params, strict=True) if key in entries}
-        loaded = [
-            ParamGroup({**new, "params": old["params"], "param_names": old["param_names"]}, self.rule)
-            for old, new in zip(self.param_groups, deepcopy(state_dict["param_groups"]), strict=True)
-        ]
-        resumed = (0, {}) if self._encoding is None else self._encoding.read_state(self._list_targets(), saved)
-        self._cache.load(self.rule, loaded, {param: strip_encoding_state(x) for param, x in saved.items()}, self.state)
-        if self._encoding is not None:
-            self._encoding.restore(*resumed)
-        self.param_groups[:] = loaded
+
+        def select(targets: Sequence[Target]) -> Entries:
+            return select_entries(targets, self._encoding, saved, origin, self._exported)
+
+        self._cache.load(self.rule, groups, saved, select, self.state)
+        self.param_groups[:] = groups
+        self._consolidated = None
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
@@ -320,9 +391,9 @@ class RuleOptimizer(RuleOptimizerBase):
 class OrthDion(RuleOptimizerBase):
     """Orth-Dion (arXiv 2605.16341) for one process, DDP or FSDP2, with AdamW for embeddings, head and vectors.
 
-    It runs the same code as the scenario optimizer ``orth_dion``. Create it after wrapping the model. With
-    ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all replicas must take or
-    skip a step together, as they do under ``GradScaler``.
+    It runs the same code as the scenario optimizer ``orth_dion``. Create it after ``fully_shard``, and before or after
+    DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all replicas must
+    take or skip a step together, as they do under ``GradScaler``.
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
@@ -336,13 +407,15 @@ class OrthDion(RuleOptimizerBase):
         [('matrix', 0.02), ('embedding', 0.003), ('vector', 0.003), ('head', 0.003)]
 
     Args:
-        params: A module, whose layer types determine the roles (:func:`simdist.optim.roles.infer_roles`), or
-            parameters, named parameters or groups. A group may set ``role``, ``lr``, ``weight_decay`` and the other
-            settings of its rule. Without a module or role, every parameter with two or more dimensions is a matrix.
+        params: A module, or parameters, named parameters or groups. A module's roles are estimated from its layers, and
+            compared with a scenario's in its first forward pass. A group may set ``role``, ``lr``, ``weight_decay`` and
+            the other settings of its rule. Without a module or role, every parameter with two or more dimensions is a
+            matrix.
         replicas: The replicas that the optimizer synchronizes, by exchanging the matrices' factors and averaging the
-            other gradients. Pass the DDP module, whose own all-reduce is then disabled, or the replicate dimension of
-            a mesh whose shard dimension was given to ``fully_shard``, or a process group. The replicas must start with
-            equal parameters. If None, the gradients must already be averaged, as by DDP or FSDP2.
+            other gradients. It disables the all-reduce of DDP or HSDP over them. Pass the model, which stands for the
+            ranks of its DDP wrapper, the replicate dimension of its HSDP mesh, or all ranks if it has no wrapper yet.
+            Or pass a process group or one-dimensional mesh. The replicas must start with equal parameters. If None, the
+            gradients must already be averaged, as by DDP or FSDP2.
         roles: Maps name patterns to ``matrix``, ``stacked``, ``embedding``, ``head`` or ``vector``, like the setting
             ``workload.roles``. It overrides the groups and the inferred roles.
         seed: With a matrix's name, determines its initial basis. Must be equal on all ranks.
@@ -352,7 +425,7 @@ class OrthDion(RuleOptimizerBase):
         wire: The codecs for ``grads``, ``factors`` and ``statistics``, as in a scenario. They apply to what the
             optimizer sends, and not to FSDP's own collectives.
         compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
-            in ``step()``, after any clipping. Its state is in ``state_dict()``, but not in ``state``.
+            in ``step()``, after any clipping. Its state is in ``state``.
         buckets: Runs the schedule of ``overlap.policy: dataflow`` with so many buckets: messages that do not depend on
             each other are sent together, and with more than one bucket, during the backward pass. That takes a copy of
             the gradients, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
@@ -364,8 +437,8 @@ class OrthDion(RuleOptimizerBase):
         InputError: If a setting, role or sharding is invalid, or parameters are flattened, as by FSDP1 or DeepSpeed.
 
     Warns:
-        UserWarning: In a step, once, if no role was given and no hidden matrix was found, or if a setting such as
-            ``amsgrad`` has no effect in any group.
+        UserWarning: Once each, if no role was given and no hidden matrix was found, if the forward pass contradicts the
+            estimated roles, if ``replicas`` have equal gradients, or if a setting such as ``amsgrad`` has no effect.
     """
 
     def __init__(
@@ -396,6 +469,13 @@ class OrthDion(RuleOptimizerBase):
             buckets=buckets,
             one_hop=one_hop,
         )
+
+
+@contextmanager
+def _allow_version_counters() -> Iterator[None]:
+    """Disable gradients, but leave inference mode, in which trainers may save and tensors count no changes."""
+    with torch.inference_mode(False), torch.no_grad():
+        yield
 
 
 def unscale_gradients(params: Iterable[Tensor], groups: ProcessGroups, found_inf: Tensor, scale: Tensor | None) -> bool:

@@ -39,6 +39,11 @@ def to_local(x: Tensor) -> Tensor:
     return x.to_local() if isinstance(x, DTensor) else x
 
 
+def find_split_dims(x: DTensor) -> list[int]:
+    """Return the dimensions of the mesh whose ranks hold different parts of ``x``."""
+    return [dim for dim, one in enumerate(x.placements) if not one.is_replicate() and x.device_mesh.size(dim) > 1]
+
+
 def pad_rows(x: Tensor, rows: int) -> Tensor:
     """Append zeros along dimension 0, because FSDP2's last shards can be shorter than the others, or empty."""
     return x if len(x) == rows else torch.cat([x, x.new_zeros((rows - len(x), *x.shape[1:]))])

@@ -15,15 +15,21 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Shard
 
 from simdist.errors import InputError, ProgramError
-from simdist.optim.param_stack import ParamStack, pad_rows, to_local
+from simdist.optim.param_stack import ParamStack, find_split_dims, pad_rows, to_local
 from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
 from simdist.program.state_serialization import from_plain, to_plain
 
 #: The moments of torch's optimizers. Other unknown keys in a parameter's state are the script's own.
 _TORCH_KEYS = frozenset({"exp_avg", "exp_avg_sq", "momentum_buffer"})
+
+ONE_FILE_HINT = (
+    "Save one file after consolidate_state_dict() on all ranks, or convert a distributed checkpoint to one with "
+    "dcp_to_torch_save"
+)
 
 
 class _Field(NamedTuple):
@@ -64,6 +70,12 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
     return fields
 
 
+def list_residual_fields(stack: ParamStack) -> list[_Field]:
+    """Return the fields of which each replica has its own on a mesh where the rule synchronizes the replicas."""
+    layouts = stack.assignment.rule.describe_state()
+    return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
+
+
 def split_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -> dict[Tensor, dict[str, Any]]:
     """Return each parameter's state, as views of the stack's, which include padding rows.
 
@@ -93,7 +105,7 @@ def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -
         return states
     keys = {key for field in describe_fields(stack) if field.kind == "rows" for key in (field.name, field.key)}
     return {
-        param: {key: _distribute_rows(x, param) if key in keys else x for key, x in state.items()}
+        param: {key: _distribute_rows(x, param, "@" in key) if key in keys else x for key, x in state.items()}
         for param, state in states.items()
     }
 
@@ -105,14 +117,44 @@ async def average_state(stack: ParamStack) -> dict[str, Tensor]:
     return {name: await replicas.mean(getattr(stack.state, name), wire="statistics") for name in names}
 
 
-def _distribute_rows(x: Tensor, param: Tensor) -> DTensor:
+def _distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
     """Return the padded shard ``x`` as a DTensor whose rows are sharded like those of ``param``."""
     assert isinstance(param, DTensor)
+    mesh = param.device_mesh
+    placements = param.placements
+    if is_per_replica and mesh.ndim > 1:  # on an HSDP mesh, loaders would copy the first replica's value to all
+        mesh = DeviceMesh.from_group(mesh.get_group(find_split_dims(param)[0]), mesh.device_type)
+        placements = (Shard(0),)
     shape = torch.Size((len(param), *x.shape[1:]))
     stride = tuple(shape[dim + 1 :].numel() for dim in range(len(shape)))
     # torch.save fails on a DTensor whose local tensor is a view with an offset.
     local = x[: len(param.to_local())].clone(memory_format=torch.contiguous_format)
-    return DTensor.from_local(local, param.device_mesh, param.placements, shape=shape, stride=stride)
+    return DTensor.from_local(local, mesh, placements, shape=shape, stride=stride)
+
+
+def to_own_rows(x: Tensor, param: Tensor) -> Tensor:
+    """Return this rank's rows of a saved tensor, which may be sharded like ``param`` or have all of its rows.
+
+    Raises:
+        InputError: If it is another rank's shard.
+    """
+    index, count = _locate_shard(param)
+    if (saved := _locate_shard(x)) not in ((0, 1), (index, count)):
+        raise InputError(
+            f"got the state of shard {saved[0]} of {saved[1]}; expected shard {index} of {count}. Save a file on each "
+            "rank, or use torch.distributed.checkpoint"
+        )
+    if saved[1] > 1 or x.shape[:1] != param.shape[:1] or count == 1:
+        return to_local(x)
+    rows = -(-len(x) // count)
+    return to_local(x)[rows * index :][:rows]
+
+
+def _locate_shard(x: Tensor) -> tuple[int, int]:
+    """Return the index of the local shard and the number of shards. A loaded DTensor keeps those of its saver."""
+    if isinstance(x, DTensor) and (dims := find_split_dims(x)) and (position := x.device_mesh.get_coordinate()):
+        return position[dims[0]], x.device_mesh.size(dims[0])
+    return 0, 1
 
 
 def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -> Any:
@@ -131,7 +173,7 @@ def import_state(stack: ParamStack, saved: Mapping[Tensor, Mapping[str, Any]]) -
             if key not in state:
                 raise InputError(
                     f"got the state {sorted(state)} for {name!r}; expected {field.key!r}. Load the state_dict() that "
-                    "this rank saved with the same optimizer, or save merged_state_dict() to load it on any replica"
+                    f"this rank saved with the same optimizer. {ONE_FILE_HINT}"
                 )
             entries.append(state[key])
             if field.kind in ("scalar", "opaque"):
@@ -170,7 +212,8 @@ def _stack_entries(stack: ParamStack, field: _Field, entries: list[Any], like: T
     for (name, param), entry in zip(stack.params.items(), entries, strict=True):
         if not isinstance(entry, Tensor | int | float):
             raise InputError(f"got {entry!r} for the state {field.name!r} of {name!r}; expected a tensor")
-        x = to_local(entry).to(like) if isinstance(entry, Tensor) else like.new_tensor(entry)
+        x = entry if isinstance(entry, Tensor) else like.new_tensor(entry)
+        x = (to_own_rows(x, param) if field.kind == "rows" else to_local(x)).to(like)
         if not x.ndim:  # scripts assign step counts as scalars
             x = x.expand((stack.rows, prod(a.shape[1:-2]), *like.shape[1:]) if a.whole else like.shape[1:])
         shape = x.shape

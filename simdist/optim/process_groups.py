@@ -3,30 +3,35 @@
 from __future__ import annotations
 
 import warnings
+from collections import defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Any, TypeAlias
-from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
-from simdist.optim.collectives import run_program
+from simdist.optim.collectives import AxisGroups, run_program
+from simdist.optim.param_stack import find_split_dims
+from simdist.optim.reduction_takeover import (
+    disable_ddp_reduction,
+    find_fsdp_replicas,
+    require_parameters,
+    watch_ddp_modules,
+)
 from simdist.program import Axis, Worker
 from simdist.program.mesh import Mesh
 from simdist.program.transfer_labels import DEFAULT_OPTIONS, ExchangeOptions, Label
 
 Replicas: TypeAlias = nn.Module | DeviceMesh | dist.ProcessGroup | None
-
-#: DDP accepts only one communication hook, but a script may create several optimizers for a model, one after another.
-_HOOKED: WeakSet[DistributedDataParallel] = WeakSet()
 
 
 class ProcessGroups:
@@ -38,8 +43,10 @@ class ProcessGroups:
         by_axis: The process group of each axis, by name.
     """
 
-    #: A class attribute, because earlier pickles lack it.
+    #: Class attributes, because earlier pickles lack them.
     _options = DEFAULT_OPTIONS
+    _hybrid_params: frozenset[Tensor] = frozenset()
+    _waiting_key: str | None = None
 
     def __init__(self, replicas: Replicas, options: ExchangeOptions = DEFAULT_OPTIONS) -> None:
         self._options = options
@@ -47,51 +54,83 @@ class ProcessGroups:
         group: object = replicas
         if isinstance(replicas, nn.Module):
             self.ddp = next((m for m in replicas.modules() if isinstance(m, DistributedDataParallel)), None)
-            group = replicas if self.ddp is None else self.ddp.process_group
+            group = _find_replica_group(replicas) if self.ddp is None else self.ddp.process_group
+            self._waiting_key = None if dist.is_initialized() else "replicas"
         elif isinstance(replicas, DeviceMesh) and replicas.ndim == 1:
             group = replicas.get_group()
         if group is not None and not isinstance(group, dist.ProcessGroup):
             got = replicas if isinstance(replicas, DeviceMesh) else f"a value of type {type(replicas).__name__}"
             raise InputError(
-                f"replicas: got {got}; expected a DistributedDataParallel module, a process group or a "
+                f"replicas: got {got}; expected the model, a process group or a "
                 "one-dimensional DeviceMesh such as mesh['replicate']"
             )
-        self.by_axis: dict[str, dist.ProcessGroup] = {} if group is None else {"replicas": group}
+        self.by_axis = AxisGroups({} if group is None else {"replicas": group})
         self.replicas = self._make_axis("replicas")
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, by_axis=AxisGroups(state["by_axis"]))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ProcessGroups:
         """Return a copy that uses the same process groups, which cannot be copied."""
         copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"), self._options)
-        copy.by_axis, copy.ddp = dict(self.by_axis), deepcopy(self.ddp, memo)
+        copy.by_axis = AxisGroups(self.by_axis)
+        copy.ddp = deepcopy(self.ddp, memo)
         return copy
 
     def require_replicas(self, key: str) -> None:
         """Raise InputError if the setting ``key`` would be ignored because the gradients arrive averaged."""
-        if "replicas" not in self.by_axis and dist.is_initialized() and dist.get_world_size() > 1:
+        if not dist.is_initialized():
+            self._waiting_key = key
+        elif "replicas" not in self.by_axis and dist.get_world_size() > 1:
             raise InputError(
                 f"{key}: got a value without replicas, between which it applies; expected replicas=model under DDP, "
                 "or replicas=mesh['replicate']"
             )
 
-    def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
-        """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``.
+    def check_late_start(self) -> None:
+        """Warn once if the script has started several ranks only after it created the optimizer."""
+        if self._waiting_key is not None and dist.is_initialized() and dist.get_world_size() > 1:
+            warnings.warn(
+                f"{self._waiting_key}: has no effect, because the optimizer was created before the process group. "
+                "Create it with replicas=model after init_process_group, Accelerator or TrainingArguments",
+                stacklevel=1,
+            )
+        self._waiting_key = None
 
-        Unlike ``no_sync``, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
+    def accept_hybrid_groups(self, modules: Sequence[nn.Module], params: Collection[Tensor]) -> list[Any]:
+        """Return FSDP2's parameter groups that span these replicas, for an optimizer that updates ``params``.
 
         Raises:
-            InputError: If the model has other trainable parameters, whose replicas would diverge.
+            InputError: If those groups have other trainable parameters.
         """
-        if self.ddp is None:
-            return
-        for name, param in self.ddp.module.named_parameters():
-            if param.requires_grad and param not in params:
-                raise InputError(
-                    f"replicas: got a DDP module whose parameter {name!r} is not in this optimizer, so its gradient "
-                    "would not be averaged; expected all trainable parameters (give AdamW's the role 'vector')"
-                )
-        if self.ddp not in _HOOKED:
-            self.ddp.register_comm_hook(None, noop_hook)
-            _HOOKED.add(self.ddp)
+        found = {group: peers for module in modules for group, peers in find_fsdp_replicas(module).items()}
+        groups = [group for group, peers in found.items() if self._is_replica_group(peers)]
+        self._hybrid_params = frozenset(one.sharded_param for group in groups for one in group.fsdp_params)
+        members = (pair for module in modules for pair in module.named_parameters() if pair[1] in self._hybrid_params)
+        require_parameters(members, params, "an HSDP module")
+        return groups
+
+    def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
+        """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``, which may change later.
+
+        Raises:
+            InputError: If the DDP module that was given has other trainable parameters.
+        """
+        if self.ddp is not None:
+            disable_ddp_reduction(self.ddp, params)
+        if self.replicas.size > 1:
+            watch_ddp_modules(self, partial(ProcessGroups._adopt_ddp, params=params))
+
+    def _adopt_ddp(self, ddp: DistributedDataParallel, params: Collection[Tensor]) -> None:
+        if any(param in params for param in ddp.parameters()) and self._is_replica_group(ddp.process_group):
+            # A module that must keep its own reduction is reported by the check for averaged gradients.
+            with suppress(InputError, RuntimeError):
+                disable_ddp_reduction(ddp, params)
+                self.ddp = ddp
+
+    def _is_replica_group(self, group: dist.ProcessGroup) -> bool:
+        own = self.by_axis.get("replicas")
+        return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
         """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.
@@ -102,7 +141,7 @@ class ProcessGroups:
         if not isinstance(param, DTensor):
             return None
         mesh = param.device_mesh
-        split = [dim for dim, p in enumerate(param.placements) if not p.is_replicate() and mesh.size(dim) > 1]
+        split = find_split_dims(param)
         if [param.placements[dim] for dim in split] not in ([], [Shard(0)]):
             raise InputError(
                 f"got the placements {param.placements} for {name!r}; expected Shard(0) on at most one mesh dimension, "
@@ -110,10 +149,10 @@ class ProcessGroups:
             )
         if "replicas" in self.by_axis:
             peers = set(dist.get_process_group_ranks(self.by_axis["replicas"]))
-            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1:
+            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1 and param not in self._hybrid_params:
                 raise InputError(
                     f"replicas: got the ranks {sorted(common)}, over which FSDP already reduces {name!r}; expected "
-                    "fully_shard(module, mesh=mesh['shard']) with replicas=mesh['replicate'], or no replicas"
+                    "replicas=model on an HSDP mesh, or no replicas"
                 )
         elif mesh.size() < dist.get_world_size():
             warnings.warn(
@@ -150,17 +189,33 @@ class ProcessGroups:
             counts = run_program(self._make_axis(name).sum(counts), self.by_axis)
         return counts.bool().tolist()
 
-    def duplicate(self) -> dict[str, dist.ProcessGroup]:
+    def duplicate(self) -> AxisGroups:
         """Return a new process group for each axis, whose collectives wait for no others. This communicates."""
-        return {
+        groups = {
             axis: dist.new_group(
                 dist.get_process_group_ranks(group), backend=dist.get_backend(group), use_local_synchronization=True
             )
             for axis, group in self.by_axis.items()
         }
+        return AxisGroups(groups, self.by_axis.sent)
+
+    def collect_sent_bytes(self) -> dict[str, int]:
+        """Return the bytes that this rank has sent over each axis since the last call."""
+        totals: dict[str, float] = defaultdict(float)
+        for axis, size in self.by_axis.sent:
+            totals[axis.partition("#")[0]] += size
+        self.by_axis.sent.clear()
+        return {axis: round(total) for axis, total in totals.items()}
 
     def _make_axis(self, name: str) -> Axis:
         group = self.by_axis.get(name)
         if group is None:
             return Axis.from_rank(name, 1, 0)
         return Axis.from_rank(name, group.size(), group.rank(), Label(options=self._options))
+
+
+def _find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
+    """Return the ranks that hold copies of a model that has no DDP wrapper, or none yet."""
+    if any(isinstance(param, DTensor) for param in module.parameters()):
+        return next(iter(find_fsdp_replicas(module).values()), None)
+    return dist.group.WORLD

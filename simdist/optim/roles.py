@@ -1,8 +1,4 @@
-"""Names and roles of the parameters that a script passes to an optimizer.
-
-A scenario infers roles from the autograd graph. An optimizer is created before any forward pass, so it uses layer types
-and registration order instead.
-"""
+"""Names and roles of the parameters that a script passes to an optimizer."""
 
 from __future__ import annotations
 
@@ -15,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from simdist.errors import InputError
+from simdist.workloads.module_adapter import param_roles
 
 #: As in the setting ``workload.roles``. ``stacked`` is a batch of hidden matrices, such as experts.
 ROLES = ("matrix", "stacked", "embedding", "head", "vector")
@@ -24,11 +21,15 @@ HIDDEN_ROLES = ("matrix", "stacked")
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 
 
+def unwrap_module(module: nn.Module) -> nn.Module:
+    """Return the model inside DDP, and inside a ``torch.compile`` around that."""
+    module = getattr(module, "_orig_mod", module)
+    return module.module if isinstance(module, DistributedDataParallel) else module
+
+
 def name_parameters(module: nn.Module) -> list[tuple[str, Tensor]]:
     """Return the parameters under the names that they have without wrappers. The names key the random streams."""
-    module = getattr(module, "_orig_mod", module)
-    inner = module.module if isinstance(module, DistributedDataParallel) else module
-    return [(_WRAPPERS.sub("", name), param) for name, param in inner.named_parameters()]
+    return [(_WRAPPERS.sub("", name), param) for name, param in unwrap_module(module).named_parameters()]
 
 
 def choose_name(name: str | None, taken: Collection[str]) -> str:
@@ -66,31 +67,9 @@ def check_new_parameter(param: object, names: Mapping[Tensor, str]) -> None:
 
 
 def infer_roles(module: nn.Module) -> dict[Tensor, str]:
-    """Return the role of each of the module's parameters.
-
-    Convolution kernels and two-dimensional parameters with ``weight`` in their name are matrices. The exceptions are
-    lookup tables and a leading convolution (``embedding``), and the output layer (``head``), which is
-    ``get_output_embeddings()`` if the module has that method and otherwise the last one. The rest are vectors.
-    """
-    roles: dict[Tensor, str] = dict.fromkeys(module.parameters(), "vector")
-    weights: list[Tensor] = []
-    embeddings: list[Tensor] = []
-    head = None
-    for layer in module.modules():
-        if head is None and callable(find_head := getattr(layer, "get_output_embeddings", None)):
-            head = getattr(find_head(), "weight", None)
-        for name, param in layer.named_parameters(recurse=False):
-            if param.ndim < 2 or isinstance(layer, nn.LayerNorm | nn.RMSNorm):
-                continue
-            is_kernel = isinstance(layer, nn.modules.conv._ConvNd)
-            if isinstance(layer, nn.Embedding | nn.EmbeddingBag) or (is_kernel and not weights and not embeddings):
-                embeddings.append(param)
-            elif is_kernel or (param.ndim == 2 and "weight" in name):
-                weights.append(param)
-    heads = weights[-1:] if head is None else [head]
-    for role, params in (("matrix", weights), ("head", heads), ("embedding", embeddings)):
-        roles |= dict.fromkeys(params, role)
-    return roles
+    """Return the role of each of the module's parameters, as estimated before any forward pass."""
+    params = dict(module.named_parameters())
+    return {params[name]: role.setting for name, role in param_roles.infer_roles(None, params, module).items()}
 
 
 def choose_role(name: str, param: Tensor, patterns: Mapping[str, str], default: str | None) -> str:

@@ -6,7 +6,7 @@ As in ``torch.optim``, those two attributes define the optimizer, and scripts an
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -14,6 +14,7 @@ from torch import Tensor
 
 from simdist.errors import InputError
 from simdist.optim.buckets import assign_buckets, split_by_bucket
+from simdist.optim.encoding import Encoding, Target
 from simdist.optim.group_settings import have_same_layout, select_rule
 from simdist.optim.param_stack import ParamInfo, ParamStack
 from simdist.optim.process_groups import ProcessGroups
@@ -42,13 +43,20 @@ class StackCache:
         buckets: The number of buckets among which the stacks are divided, if any.
     """
 
-    #: A class attribute, because earlier pickles lack it.
+    #: Class attributes, because earlier pickles lack them.
     buckets: int | None = None
+    _encoding: Encoding | None = None
 
     def __init__(
-        self, names: Mapping[Tensor, str], process_groups: ProcessGroups, seed: int, buckets: int | None = None
+        self,
+        names: Mapping[Tensor, str],
+        process_groups: ProcessGroups,
+        seed: int,
+        buckets: int | None,
+        encoding: Encoding | None,
     ) -> None:
         self.buckets = buckets
+        self._encoding = encoding
         self.views: list[StateViews] = []
         self._names, self._process_groups, self._seed = names, process_groups, seed
         self._layout = _Layout([], [], {})
@@ -103,7 +111,7 @@ class StackCache:
                 else:
                     previous[param] = views
         created = []
-        for views in self._make_views(layout, kept, saved, previous):
+        for views in self._make_views(layout, self._iter_whole_stacks(layout, kept, saved), saved, previous):
             old = previous.get(next(iter(views.stack.params.values())))
             # A parameter whose new role has another kind of rule starts from the initial state.
             if old is None or type(old.stack.assignment.rule) is type(views.stack.assignment.rule):
@@ -114,11 +122,24 @@ class StackCache:
         self._commit(layout, kept, created, saved, state)
 
     @torch.no_grad()
-    def load(self, rule: Rule, groups: Sequence[Mapping[str, Any]], saved: State, state: State) -> None:
-        """Rebuild all stacks from a checkpoint's groups and entries, and replace the contents of ``state``."""
+    def load(
+        self,
+        rule: Rule,
+        groups: Sequence[Mapping[str, Any]],
+        saved: State,
+        select: Callable[[Sequence[Target]], State],
+        state: State,
+    ) -> None:
+        """Rebuild all stacks from a checkpoint's groups and entries, and replace the contents of ``state``.
+
+        Args:
+            select: Returns this rank's part of ``saved``, given the stacks that the groups define.
+        """
         layout = self._read_layout(rule, groups, saved)
+        wholes = list(self._iter_whole_stacks(layout, [], saved))
+        saved = select([self._make_target(layout, stack) for stack in wholes])
         previous = {param: views for views in self.views for param in views.stack.params.values()}
-        created = list(self._make_views(layout, [], saved, previous))
+        created = list(self._make_views(layout, wholes, saved, previous))
         for views in created:
             transfer_state(views, saved, None, None)
         self._commit(layout, [], created, saved, state)
@@ -145,9 +166,7 @@ class StackCache:
             and not views.is_edited(state)
         )
 
-    def _make_views(
-        self, layout: _Layout, kept: list[StateViews], saved: State, previous: Mapping[Tensor, StateViews]
-    ) -> Iterator[StateViews]:
+    def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:
         """Yield newly initialized stacks for the parameters that are not in ``kept``."""
         stacked = {param for views in kept for param in views.stack.params.values()}
         alike: dict[tuple[int, str | None, torch.dtype, torch.device], dict[str, Tensor]] = defaultdict(dict)
@@ -165,14 +184,24 @@ class StackCache:
             if not isinstance(entry := saved.get(param, {}), Mapping):
                 raise InputError(f"got a {type(entry).__name__} as the state of {name!r}; expected a dict")
             alike[index, self._process_groups.find_shard_axis(name, param), param.dtype, param.device][name] = param
-        buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
         for (index, axis, _, _), params in alike.items():
-            for whole in self._make_stacks(layout, index, axis, params):
-                parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)
-                for part in parts:
-                    for stack in self._make_stacks(layout, index, axis, part) if parts[1:] else [whole]:
-                        stack.bucket = max(buckets[param] for param in part.values())
-                        yield StateViews(stack)
+            yield from self._make_stacks(layout, index, axis, params)
+
+    def _make_views(
+        self, layout: _Layout, wholes: Iterable[ParamStack], saved: State, previous: Mapping[Tensor, StateViews]
+    ) -> Iterator[StateViews]:
+        """Yield the views of newly initialized stacks, after dividing them by saved state and by bucket."""
+        buckets = assign_buckets(layout.groups, layout.roles, self.buckets or 1)
+        for whole in wholes:
+            parts = split_by_bucket(whole, partition_by_state(whole, saved, previous), buckets)
+            for part in parts:
+                for stack in self._make_stacks(layout, whole.group, whole.shard_axis, part) if parts[1:] else [whole]:
+                    stack.bucket = max(buckets[param] for param in part.values())
+                    target = self._make_target(layout, stack)
+                    yield StateViews(stack, {} if self._encoding is None else self._encoding.create_state(target))
+
+    def _make_target(self, layout: _Layout, stack: ParamStack) -> Target:
+        return Target.from_group(stack, layout.roles[stack.group], layout.rules[stack.group].lr)
 
     def _make_stacks(
         self, layout: _Layout, index: int, axis: str | None, params: dict[str, Tensor]
@@ -188,7 +217,8 @@ class StackCache:
         state.clear()
         state.update(saved)
         for views in created:
-            state.update({param: views.strip_fields(saved.get(param, {})) for param in views.stack.params.values()})
+            for param in views.stack.params.values():
+                state[param] = views.copy_extras(param) | views.strip_fields(saved.get(param, {}))
             views.publish(state)
         positions = {param: position for position, param in enumerate(layout.groups)}
         self.views = sorted(kept + created, key=lambda views: positions[next(iter(views.stack.params.values()))])

@@ -20,20 +20,31 @@ State: TypeAlias = MutableMapping[Tensor, dict[str, Any]]
 class StateViews:
     """The per-parameter entries of a newly initialized stack. In-place edits of views reach the stack directly.
 
+    Args:
+        extras: The initial state of each parameter's codecs and compressor, which its entry also holds.
+
     Attributes:
         shapes: The initial shape of each tensor field for one parameter, or None if the settings disable the field.
     """
 
-    def __init__(self, stack: ParamStack) -> None:
+    def __init__(self, stack: ParamStack, extras: Mapping[Tensor, dict[str, Any]]) -> None:
         self.stack = stack
         self.shapes = {
             name: x.shape[1:] if isinstance(x, Tensor) and x.numel() else None
             for name, x in stack.state._asdict().items()
         }
-        self._initial: dict[Tensor, Any] | None = {p: deepcopy(to_plain(x)) for p, x in split_state(stack).items()}
+        self._initial: dict[Tensor, Any] | None = {
+            param: deepcopy(to_plain(entry | extras.get(param, {}))) for param, entry in split_state(stack).items()
+        }
+        self._extra_keys = {param: list(entry) for param, entry in extras.items()}
         self._published: dict[Tensor, dict[str, Any]] = {}
         self._scalars: list[tuple[Tensor, Tensor]] = []
-        self._is_nested = False
+        self._is_nested = any(isinstance(x, dict | list) for entry in extras.values() for x in entry.values())
+
+    def copy_extras(self, param: Tensor) -> dict[str, Any]:
+        """Return the initial extras of a parameter. They are available until the first step."""
+        assert self._initial is not None
+        return {key: deepcopy(self._initial[param][key]) for key in self._extra_keys.get(param, ())}
 
     def __getstate__(self) -> dict[str, Any]:
         # pickle would turn each view into a separate copy of the whole stack.

@@ -7,10 +7,9 @@ from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from simdist.optim.collectives import run_program
+from simdist.optim.collectives import AxisGroups, run_program
 from simdist.optim.encoding import Encoding, Target
 from simdist.optim.param_stack import StackUpdate
 from simdist.program import Axis, together
@@ -34,18 +33,18 @@ class StepProgram(NamedTuple):
     encoding: Encoding | None
     factor_dtype: torch.dtype | None
 
-    def run_in_turn(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> None:
+    def run_in_turn(self, grads: Gradients, groups: AxisGroups) -> None:
         """Average the gradients first, and then update all stacks."""
         means = self.average_gradients(grads, groups)
         program = together(*(update.compute(means) for update in self.updates))
         run_program(self._encode(program), groups, self.factor_dtype)
 
-    def average_gradients(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> Gradients:
+    def average_gradients(self, grads: Gradients, groups: AxisGroups) -> Gradients:
         """Return the gradient shards as their rules expect them, averaged or not."""
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
-    def run_in_exchanges(self, grads: Gradients, groups: Mapping[str, dist.ProcessGroup]) -> None:
+    def run_in_exchanges(self, grads: Gradients, groups: AxisGroups) -> None:
         """Send gradients and factors together, so that only a message that depends on another waits for it."""
 
         async def average_and_update() -> None:

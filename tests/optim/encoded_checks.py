@@ -104,7 +104,7 @@ def train(options, mesh, sent, folder):
         loss.backward()
         sent.clear()
         optimizer.step()
-        steps.append((loss.item(), sum(sent)))
+        steps.append((loss.item(), sum(sent), sum(optimizer.sent_bytes.values())))
         optimizer.zero_grad()
         if step == 1:
             optimizer = resume(model, optimizer, OrthDion(model, **options), None if mesh is None else folder)

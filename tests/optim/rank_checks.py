@@ -131,7 +131,9 @@ def main(folder):
     columns = nn.Parameter(distribute_tensor(torch.ones(8, 8), meshes[1, 4]["shard"], [Shard(1)], src_data_rank=None))
     mistakes = {
         "part of a ddp model": lambda: OrthDion(model.module.hidden, replicas=model, lr=1, rank=1),
-        "replicas inside fsdp": lambda: pair(make_sharded(grid), grid["replicate"]),
+        "replicas inside fsdp": lambda: OrthDion(
+            make_sharded(grid).parameters(), replicas=grid["replicate"], lr=1, rank=1
+        ),
         "replicas forgotten": lambda: pair(make_sharded(grid["shard"])),
         "whole mesh": lambda: pair(Net(), grid),
         "columns": lambda: OrthDion([columns], lr=1, rank=1),

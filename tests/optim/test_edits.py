@@ -17,10 +17,13 @@ from simdist.optimizers.torch_bridge.adapter import wrap_torch_optimizer
 from tests.optim.cases import SETTINGS, Net, train
 from tests.optimizers.catalogue import CASES
 
+#: Not every rule supports stacks.
+ROLES = {"experts": "vector"}
+
 
 def make_pair(steps=2, rule=None, **settings):
     model = Net()
-    optimizer = OrthDion(model, **SETTINGS | settings) if rule is None else RuleOptimizer(model, rule)
+    optimizer = OrthDion(model, **SETTINGS | settings) if rule is None else RuleOptimizer(model, rule, roles=ROLES)
     train(model, optimizer, [0], range(steps))
     return model, optimizer
 
@@ -116,7 +119,7 @@ def test_every_rule_can_be_copied_and_reset(case):
     model.hidden.weight.data.mul_(2)
     for _ in range(2):
         other = copy.deepcopy(model)
-        assert_train_alike((model, optimizer), (other, RuleOptimizer(other, case.rule)))
+        assert_train_alike((model, optimizer), (other, RuleOptimizer(other, case.rule, roles=ROLES)))
         assert_train_alike((model, optimizer), copy.deepcopy((model, optimizer)))
         optimizer.state.clear()
 

@@ -40,8 +40,9 @@ def test_losses_and_bytes_match_the_scenario_across_a_checkpoint(ranks, name, sh
         optimizer={"name": "orth_dion", **SETTINGS, **options},
     )
     run = simdist.run(scenario, tmp_path / "run", progress=False)
-    losses, sent = torch.tensor([found[name, shards] for found in ranks], dtype=torch.float64).sum(0).T
+    losses, sent, reported = torch.tensor([found[name, shards] for found in ranks], dtype=torch.float64).sum(0).T
     assert (losses / 4).tolist() == pytest.approx(run.steps.train_loss.tolist(), rel=1e-10)
+    assert reported.tolist() == pytest.approx(sent.tolist(), abs=4)  # each rank rounds its share
     ledger = run.ledger[run.ledger.purpose.isin(["grad_reduce", "optimizer"])]
     is_fsdp = (ledger.purpose == "grad_reduce") & (ledger.op == "reduce_scatter") & ~ledger.tensor.str.contains(":")
     # A cast's all-reduce pads the 395 gradient elements, and each stack's factor, to a multiple of the ranks.

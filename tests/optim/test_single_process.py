@@ -128,7 +128,7 @@ def test_roles_follow_layer_types_patterns_and_ties():
         ({"roles": {"nothing": "head"}}, "'nothing'"),
         ({"roles": {"head.*": "tail"}}, "'tail'"),
         ({"roles": {"head.bias": "matrix"}}, "'head.bias'"),
-        ({"replicas": nn.Identity()}, "Identity"),
+        ({"replicas": "world"}, "str"),
         ({"factor_dtype": torch.int8}, "torch.int8"),
     ],
 )

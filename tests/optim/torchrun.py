@@ -25,7 +25,8 @@ def run_torchrun(ranks, script, *arguments):
     ]
     command += [f"--master-port={port}", "--run-path", script, *map(str, arguments)]
     loopback = "lo0" if sys.platform == "darwin" else "lo"
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": loopback, "PYTHONPATH": str(Path(__file__).parents[2])}
+    path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": loopback, "PYTHONPATH": path}
     done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done

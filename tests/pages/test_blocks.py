@@ -217,7 +217,8 @@ def test_every_yaml_block_has_a_reader() -> None:
     [
         pytest.param(block, id=str(block), marks=[pytest.mark.slow] if TRAINING_CALL.search(block.text) else [])
         for block in BLOCKS
-        if block.language == "python" and block not in FINE_TUNING
+        # tests/optim/test_trainers.py trains with the trainers' blocks.
+        if block.language == "python" and block not in FINE_TUNING and block.section != "Run it in a trainer"
     ],
 )
 def test_python_block_is_an_excerpt_or_runs(block: Block, workspace: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,9 +1,9 @@
-"""Inference of each parameter's optimizer role from the autograd graph of a forward pass.
+"""Inference of each parameter's optimizer role, for scenarios and for :mod:`simdist.optim`.
 
 The reference implementations of Muon and Dion require users to group parameters by hand. Hidden weights with two or
 more dimensions, including all convolutions but the first, use the spectral optimizer. Embeddings, the output layer,
 gains and biases use AdamW (KellerJordan/Muon, README; microsoft/dion, ``flatten``). Names and registration order do not
-reveal these roles, so they are inferred from how each parameter is used:
+reveal these roles, so they are inferred from how a forward pass uses each parameter:
 
 - A *matrix* is an operand of a matmul, convolution or recurrent layer, directly or through views. Elementwise
   transformations of a weight (normalization, masking, rounding, parametrizations) count as the weight itself.
@@ -14,13 +14,15 @@ reveal these roles, so they are inferred from how each parameter is used:
 - Everything else is a *vector*.
 
 A matmul weight with more than two dimensions is a stack of matrices (experts). Convolution kernels are flattened.
+
+Before any forward pass, the same roles are estimated from layer types, shapes and registration order.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -64,6 +66,11 @@ class InferredRole(NamedTuple):
     role: Role
     stacked: bool = False
 
+    @property
+    def setting(self) -> str:
+        """The value of the setting ``roles`` that has the same effect."""
+        return "stacked" if self.stacked and self.role == "matrix" else self.role
+
 
 class _Operand(NamedTuple):
     """One use of a parameter: the autograd node, the input index, and whether it is transposed like a Linear weight."""
@@ -86,15 +93,20 @@ def unfreeze_parameters(module: nn.Module) -> Iterator[None]:
             x.requires_grad_(False)
 
 
-def infer_roles(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) -> dict[str, InferredRole]:
+def infer_roles(
+    value: Tensor | Sequence[Tensor] | None, leaves: Mapping[str, Tensor], module: nn.Module
+) -> dict[str, InferredRole]:
     """Classify each parameter as a hidden matrix, embedding, head or vector from the autograd graph of ``value``.
 
     Args:
-        value: The loss or another output of a forward pass.
-        leaves: The parameters by name. All must require grad.
+        value: The loss or other outputs of a forward pass. If None, the roles are estimated from ``module`` alone.
+        leaves: The parameters by name. All must require grad, unless ``value`` is None.
         module: The module. Its layer types decide where the graph is inconclusive, as with custom autograd functions.
     """
-    graph = _Graph(value)
+    if value is None:
+        estimated = _estimate_roles(module)
+        return {name: estimated[x] for name, x in leaves.items()}
+    graph = _Graph([value] if isinstance(value, Tensor) else value)
     operands = {name: graph.operands(x) for name, x in leaves.items()}
     for name, x in leaves.items():
         if x.ndim > 1 and not any(_multiplies(use) or _kind(use.node) in _LOOKUPS for use in operands[name]):
@@ -109,6 +121,43 @@ def infer_roles(value: Tensor, leaves: Mapping[str, Tensor], module: nn.Module) 
         name: _infer_role(name, x, operands[name], multiplied, graph, layers.get(name.rpartition(".")[0], nn.Module))
         for name, x in leaves.items()
     }
+
+
+def find_used_parameters(outputs: Sequence[Tensor], leaves: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of the ``leaves`` that appear in the autograd graph of ``outputs``."""
+    graph = _Graph(outputs)
+    return {name for name, x in leaves.items() if graph.operands(x)}
+
+
+def _estimate_roles(module: nn.Module) -> dict[Tensor, InferredRole]:
+    """Return the roles that a forward pass shows for common architectures.
+
+    Convolution kernels and two-dimensional weights are matrices, and other parameters with three dimensions longer than
+    one are stacks. Lookup tables and a leading convolution are embeddings. The head is ``get_output_embeddings()`` if
+    the module has that method, and otherwise the last matrix.
+    """
+    weights: list[Tensor] = []
+    stacks: list[Tensor] = []
+    embeddings: list[Tensor] = []
+    head = None
+    for layer in module.modules():
+        if head is None and callable(find_head := getattr(layer, "get_output_embeddings", None)):
+            head = getattr(find_head(), "weight", None)
+        for name, param in layer.named_parameters(recurse=False):
+            if param.ndim < 2 or isinstance(layer, nn.LayerNorm | nn.RMSNorm):
+                continue
+            is_kernel = isinstance(layer, nn.modules.conv._ConvNd)
+            if isinstance(layer, nn.Embedding | nn.EmbeddingBag) or (is_kernel and not weights and not embeddings):
+                embeddings.append(param)
+            elif is_kernel or (param.ndim == 2 and "weight" in name):
+                weights.append(param)
+            elif param.ndim == 3 and min(param.shape) > 1:
+                stacks.append(param)
+    roles: dict[Tensor, InferredRole] = dict.fromkeys(module.parameters(), InferredRole("vector"))
+    roles |= dict.fromkeys(stacks, InferredRole("matrix", stacked=True))
+    roles |= dict.fromkeys(weights, InferredRole("matrix"))
+    roles |= dict.fromkeys(weights[-1:] if head is None else [head], InferredRole("head"))
+    return roles | dict.fromkeys(embeddings, InferredRole("embedding"))
 
 
 def _infer_role(
@@ -161,11 +210,11 @@ def _is_linear_input(name: str, together: Mapping[str, _Operand]) -> bool:
 class _Graph:
     """An autograd graph with forward edges, from each node to its consumers."""
 
-    def __init__(self, value: Tensor) -> None:
+    def __init__(self, outputs: Sequence[Tensor]) -> None:
         self._users: dict[Any, list[tuple[Any, int]]] = defaultdict(list)
         self._leaves: dict[int, Any] = {}
         seen: set[Any] = set()
-        stack: list[Any] = [value.grad_fn] if value.grad_fn is not None else []
+        stack: list[Any] = [x.grad_fn for x in outputs if x.grad_fn is not None]
         while stack:
             node = stack.pop()
             if node in seen:

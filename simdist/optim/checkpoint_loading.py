@@ -1,0 +1,159 @@
+"""Selection of this rank's parameter groups and state from a state dict, which may be from another rank or mesh."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from simdist.errors import InputError
+from simdist.optim.encoding import Encoding, Target, strip_encoding_state
+from simdist.optim.group_settings import ParamGroup
+from simdist.optim.param_stack import ParamStack
+from simdist.optim.param_state import ONE_FILE_HINT, describe_fields, list_residual_fields, to_own_rows
+from simdist.optim.rank_state import Entries, ExportedTensors, Origin, select_rank_keys
+from simdist.optimizers import Rule
+from simdist.program.state_serialization import DynamicState
+
+Groups = Sequence[Mapping[str, Any]]
+
+
+def match_groups(rule: Rule, current: Groups, saved: Groups) -> list[ParamGroup]:
+    """Return copies of the ``saved`` groups with the optimizer's parameters.
+
+    Raises:
+        InputError: If the groups have other roles or sizes.
+    """
+    expected, got = ([(group.get("role"), len(group["params"])) for group in groups] for groups in (current, saved))
+    if got != expected:
+        current = _regroup_stacked(current, saved)
+    if not current:
+        raise InputError(f"got parameter groups with the roles and sizes {got}; expected {expected}")
+    return [
+        ParamGroup({**deepcopy(new), "params": old["params"], "param_names": old["param_names"]}, rule)
+        for old, new in zip(current, saved, strict=True)
+    ]
+
+
+def _regroup_stacked(current: Groups, saved: Groups) -> Groups:
+    """Return the parameters in the ``saved`` groups if those differ only by treating stacks as vectors, else none.
+
+    Releases up to 0.4.0 estimated the role ``vector`` for experts.
+    """
+    names = [group.get("param_names", ()) for group in saved]
+    old = {name: group.get("role") for group, own in zip(saved, names, strict=True) for name in own}
+    new = {name: group["role"] for group in current for name in group["param_names"]}
+    changed = {name: "vector" for name, role in new.items() if (role, old.get(name)) == ("stacked", "vector")}
+    if not changed or new | changed != old:
+        return []
+    warnings.warn(
+        f"the saved state has the role 'vector' for {len(changed)} stacks of matrices, and they keep it. A scheduler "
+        f"needs the same groups from the start, so pass roles={changed}",
+        stacklevel=1,
+    )
+    params = {name: x for group in current for name, x in zip(group["param_names"], group["params"], strict=True)}
+    return [{"params": [params[name] for name in own], "param_names": own} for own in names]
+
+
+def select_entries(
+    targets: Sequence[Target],
+    encoding: Encoding | None,
+    saved: Entries,
+    origin: Origin | None,
+    exported: ExportedTensors | None,
+) -> Entries:
+    """Return this rank's part of the ``saved`` entries.
+
+    Args:
+        origin: Where they were saved, if that is recorded.
+        exported: The tensors of the optimizer's last state dict, if any.
+
+    Raises:
+        InputError: If the entries lack state that this rank needs.
+    """
+    own = Origin.from_stacks([target.stack for target in targets])
+    selected = {param: strip_encoding_state(entry) for param, entry in saved.items()}
+    per_rank: list[Any] = []
+    is_count_assumed = False
+    for stack, _, _ in targets:
+        residuals = list_residual_fields(stack)
+        for name, param in stack.params.items():
+            if param in selected:
+                entry = selected[param] = _select_rule_state(stack, name, selected[param], origin or own, own)
+                if exported is not None:
+                    _check_filled(stack, name, entry)
+                per_rank += [*select_rank_keys(entry).values(), *(entry.get(field.name) for field in residuals)]
+                is_count_assumed |= origin is None and any(one.averages and one.key in entry for one in residuals)
+    if encoding is not None:
+        for param, entry in encoding.select_state(targets, saved, origin in (None, own)).items():
+            selected[param] |= deepcopy(entry)
+            # Without an origin, the checkpoint may have had no compressor, which then starts afresh.
+            per_rank += [] if origin is None else select_rank_keys(entry).values()
+    if exported is not None and origin != exported.origin and exported.are_untouched(per_rank):
+        raise InputError(
+            f"got a state without the residuals of rank {own.rank}, such as a full state dict that one rank saved; "
+            f"expected those of all ranks. {ONE_FILE_HINT}"
+        )
+    if is_count_assumed:
+        warnings.warn(
+            f"the saved state does not record its number of replicas. If that was more than {own.replicas}, the "
+            "others' residuals are lost",
+            stacklevel=1,
+        )
+    return selected
+
+
+def _check_filled(stack: ParamStack, name: str, entry: Mapping[str, Any]) -> None:
+    """Raise InputError if a loader has restored the step count, but not a state that the first step creates."""
+    fields = describe_fields(stack)
+    counts = [entry.get(field.key) for field in fields if field.kind == "scalar"]
+    for field in fields:
+        is_empty = isinstance(getattr(stack.state, field.name), DynamicState) and entry.get(field.key) == {}
+        if is_empty and any(x is not None and x != 0 for x in counts):
+            raise InputError(
+                f"got an empty state {field.name!r} for {name!r}; expected the saved one. The first step creates it, "
+                "so call optimizer.state.clear() before get_state_dict, which then takes a step to see its keys"
+            )
+
+
+def _select_rule_state(
+    stack: ParamStack, name: str, entry: Mapping[str, Any], origin: Origin, own: Origin
+) -> dict[str, Any]:
+    """Return a parameter's entry without the other ranks' keys, or with their mean if the replicas have changed."""
+    fields = describe_fields(stack)
+    foreign = select_rank_keys(entry).keys() - {field.key for field in fields}
+    selected = {key: x for key, x in entry.items() if key not in foreign}
+    for field in fields:
+        if field.kind != "opaque":
+            continue
+        is_other_mesh = origin.shards != own.shards or (origin.replicas != own.replicas and stack.syncs_replicas)
+        if is_other_mesh and field.key in entry:
+            raise InputError(
+                f"got the state {field.name!r} of {name!r} from {origin.replicas} replicas of {origin.shards} shards; "
+                f"expected {own.replicas} of {own.shards}, because {stack.assignment.rule.name} cannot convert it"
+            )
+        # With averaged gradients, all replicas have the same state.
+        if not stack.syncs_replicas and (first := re.sub(r"@replica\d+", "@replica0", field.key)) in entry:
+            selected[field.key] = entry[first]
+    for field in list_residual_fields(stack):
+        keys = [f"{field.name}@replica{replica}" for replica in range(origin.replicas)]
+        is_converted = origin.replicas > 1 and (origin.replicas != own.replicas or not field.averages)
+        if is_converted and any(key in entry for key in keys):
+            if missing := [key for key in keys if not isinstance(entry.get(key), Tensor)]:
+                raise InputError(
+                    f"got a state of {origin.replicas} replicas on {own.replicas}, without {missing[0]!r} of {name!r}; "
+                    f"expected the residuals of all, to average them. {ONE_FILE_HINT}"
+                )
+            parts = torch.stack([to_own_rows(entry[key], stack.params[name]).cpu() for key in keys])
+            selected[field.name] = parts.mean(0, dtype=torch.float64).to(parts.dtype)
+        # PyTorch's loaders fill the keys that a checkpoint lacks from the optimizer itself.
+        if field.averages and field.name in selected:
+            selected.pop(field.key, None)
+    # The error for a missing key lists those that the entry has.
+    lacks_key = any(field.key not in selected and field.name not in selected for field in fields if field.averages)
+    return dict(entry) if lacks_key else selected

@@ -1,0 +1,115 @@
+"""The entries of a checkpoint that differ between ranks, whose keys name the rank, as in ``buffer@replica1``.
+
+``torch.distributed.checkpoint`` loads only into keys and shapes that a checkpoint has. A new key, or a tensor with a
+dimension for the replicas, would therefore lock out earlier checkpoints. The mesh on which a state was saved is instead
+recorded in an entry that every loader restores: after the last group's role, as in ``head@replicas2@shards4@rank0``.
+"""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map_only
+
+from simdist.optim.param_stack import ParamStack, to_local
+from simdist.program.state_serialization import iter_tensors
+
+Entries: TypeAlias = dict[Tensor, dict[str, Any]]
+
+_ORIGIN = re.compile(r"@replicas(\d+)@shards(\d+)(?:@rank(\d+))?$")
+
+
+class Origin(NamedTuple):
+    """The mesh on which a state was saved, and the rank that saved it, or None if it holds the entries of all."""
+
+    replicas: int
+    shards: int
+    rank: int | None
+
+    @classmethod
+    def from_stacks(cls, stacks: Sequence[ParamStack], is_complete: bool = False) -> Origin:
+        """Return the origin of the state that this rank saves."""
+        meshes = [stack.worker.mesh for stack in stacks]
+        replicas = max((mesh.replicas.size for mesh in meshes), default=1)
+        shards = max((mesh.shards.size for mesh in meshes), default=1)
+        return cls(replicas, shards, dist.get_rank() if dist.is_initialized() and not is_complete else None)
+
+    def write(self, groups: Sequence[dict[str, Any]]) -> None:
+        """Record the origin in the ``param_groups`` of a state dict."""
+        rank = "" if self.rank is None else f"@rank{self.rank}"
+        groups[-1]["role"] += f"@replicas{self.replicas}@shards{self.shards}{rank}"
+
+
+def split_origin(groups: Sequence[Mapping[str, Any]]) -> tuple[list[Mapping[str, Any]], Origin | None]:
+    """Return the ``param_groups`` of a state dict with their plain roles, and the origin if they record one."""
+    plain = list(groups)
+    origin = None
+    for index, group in enumerate(groups):
+        if match := _ORIGIN.search(str(group.get("role"))):
+            plain[index] = {**group, "role": match.string[: match.start()]}
+            origin = Origin(int(match[1]), int(match[2]), int(match[3]) if match[3] else None)
+    return plain, origin
+
+
+def select_rank_keys(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of a parameter's entry whose keys name a rank."""
+    return {key: x for key, x in entry.items() if "@replica" in str(key) or "@shard" in str(key)}
+
+
+def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: bool, to_all: bool) -> Entries:
+    """Return ``entries`` with those of the group's other ranks added, on its first rank or on all. This communicates.
+
+    Args:
+        over_shards: Whether the group's ranks hold different rows. Only keys that name a shard are then gathered.
+    """
+    marker = "@shard" if over_shards else "@replica"
+    own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
+    if not any(own):
+        return entries
+    sent = tree_map_only(Tensor, lambda x: to_local(x).cpu(), own)
+    received: list[Any] = [[] for _ in range(group.size())]
+    if to_all:
+        dist.all_gather_object(received, sent, group)
+    else:
+        dist.gather_object(sent, None if group.rank() else received, dist.get_global_rank(group, 0), group)
+    result = {param: dict(entry) for param, entry in entries.items()}
+    for others in received:
+        for entry, mine, theirs in zip(result.values(), own, others, strict=False):
+            for like, (key, x) in zip(mine.values(), theirs.items(), strict=False):
+                if isinstance(like, DTensor):
+                    x = DTensor.from_local(x, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+                entry.setdefault(key, x)
+    return result
+
+
+class ExportedTensors:
+    """The tensors of the last ``state_dict()``, to tell whether a loader has passed them back untouched.
+
+    PyTorch's loaders start from the optimizer's own state dict, and keep what the checkpoint does not overwrite.
+
+    Attributes:
+        origin: The origin that this state dict records.
+    """
+
+    def __init__(self, entries: Entries, origin: Origin | None) -> None:
+        self.origin = origin
+        tensors = [to_local(x) for x in iter_tensors(list(entries.values()))]
+        self._versions = {id(x): (weakref.ref(x), x._version) for x in tensors}
+        self._devices = {x.device for x in tensors if x.ndim}
+
+    def are_untouched(self, values: Iterable[Any]) -> bool:
+        """Return whether the nested ``values`` have tensors, and none of them comes from a checkpoint."""
+        tensors = [x for x in map(to_local, iter_tensors(list(values))) if x.ndim and x.numel()]
+        return bool(tensors) and all(map(self._is_untouched, tensors))
+
+    def _is_untouched(self, x: Tensor) -> bool:
+        if x.device not in self._devices:  # the option cpu_offload copies the state
+            return not (x._version or x.any())
+        reference, version = self._versions.get(id(x), (lambda: None, None))
+        return reference() is x and x._version == version

@@ -1,0 +1,72 @@
+"""Comparison of an optimizer's estimated roles with those that a scenario would infer from the first forward pass."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+from torch.utils.hooks import RemovableHandle
+
+from simdist.optim.reduction_takeover import list_fsdp_groups
+from simdist.optim.roles import HIDDEN_ROLES, name_parameters, unwrap_module
+from simdist.workloads.module_adapter.param_roles import find_used_parameters, infer_roles
+
+
+class _PendingCheck(NamedTuple):
+    params: dict[str, Tensor]
+    estimates: Mapping[str, str]
+    handle: RemovableHandle
+
+
+#: The hook is a plain function with its data here, so that a module can still be copied or pickled.
+_PENDING: WeakKeyDictionary[nn.Module, _PendingCheck] = WeakKeyDictionary()
+
+
+def schedule_role_check(module: nn.Module, estimates: Mapping[str, str]) -> None:
+    """Warn in the module's next forward pass with gradients if it contradicts ``estimates``, the roles by name."""
+    cancel_role_check(module)
+    inner = unwrap_module(module)
+    if estimates and not isinstance(inner, torch.jit.ScriptModule):
+        _PENDING[inner] = _PendingCheck(dict(name_parameters(module)), estimates, inner.register_forward_hook(_check))
+
+
+def cancel_role_check(module: nn.Module) -> None:
+    """Remove the hook of :func:`schedule_role_check`, if it is still there."""
+    if (pending := _PENDING.pop(unwrap_module(module), None)) is not None:
+        pending.handle.remove()
+
+
+def _check(module: nn.Module, _: Any, output: Any) -> None:
+    # A compiled graph hides its operators.
+    if torch.compiler.is_compiling() or module not in _PENDING or not torch.is_grad_enabled():
+        return
+    params, estimates, _ = _PENDING[module]
+    cancel_role_check(module)
+    gathered = {
+        one.sharded_param: getattr(one, "_unsharded_param", one.sharded_param)
+        for group in list_fsdp_groups(module)
+        for one in group.fsdp_params
+    }
+    leaves = {name: gathered.get(param, param) for name, param in params.items()}
+    outputs = [x for x in tree_leaves(output) if isinstance(x, Tensor)]
+    used = find_used_parameters(outputs, leaves)
+    # If some weights are frozen or applied outside of the module, others only seem to come first or last.
+    is_complete = all(name in used for name, x in leaves.items() if x.ndim > 1)
+    different = {
+        name: role.setting
+        for name, role in infer_roles(outputs, leaves, module).items()
+        if name in used and role.setting != estimates.get(name, role.setting)
+        if is_complete or role.setting in HIDDEN_ROLES
+    }
+    if different:
+        name = next(iter(different))
+        warnings.warn(
+            f"the forward pass uses {len(different)} parameters in other roles than the optimizer assumed, such as "
+            f"{name!r} ({estimates[name]}). To train and send what a scenario does, pass roles={different}",
+            stacklevel=1,
+        )

@@ -1,0 +1,98 @@
+"""A small Llama in transformers' Trainer, Accelerate and Lightning. Each function returns this rank's losses."""
+
+import lightning
+import torch
+import torch.distributed as dist
+import transformers
+from accelerate import Accelerator
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils.data import DataLoader
+
+from tests.optim.trainer_checks import BATCH, SAVED_STEP, STEPS, VOCABULARY, compute_loss, draw_batch, load_snippet
+
+
+def make_model():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
+
+
+def train_in_trainer(folder, resumes):
+    losses = []
+
+    def record_loss(output, labels, num_items_in_batch):
+        loss = compute_loss(output, labels)
+        losses.append(loss.item())
+        return loss
+
+    batches = [draw_batch(rank, step) for step in range(1, STEPS + 1) for rank in range(dist.get_world_size())]
+    examples = [{"input_ids": x, "labels": y} for batch in batches for x, y in zip(*batch, strict=True)]
+    arguments = transformers.TrainingArguments(
+        folder,
+        use_cpu=True,
+        max_steps=STEPS,
+        save_steps=SAVED_STEP,
+        per_device_train_batch_size=BATCH,
+        train_sampling_strategy="sequential",
+        average_tokens_across_devices=False,
+        lr_scheduler_type="constant",
+        max_grad_norm=0,
+        disable_tqdm=True,
+    )
+    trainer = load_snippet("OrthDionTrainer")(
+        make_model(), arguments, train_dataset=examples, compute_loss_func=record_loss
+    )
+    trainer.train(str(folder / f"checkpoint-{SAVED_STEP}") if resumes else None)
+    return losses
+
+
+def train_in_accelerate(folder, resumes):
+    accelerator = Accelerator(cpu=True)
+    model, optimizer = load_snippet("prepare")(accelerator, make_model())
+    if resumes:
+        accelerator.load_state(folder)
+    losses = []
+    for step in range(resumes * SAVED_STEP + 1, STEPS + 1):
+        tokens, targets = draw_batch(dist.get_rank(), step)
+        loss = compute_loss(model(tokens), targets)
+        losses.append(loss.item())
+        accelerator.backward(loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == SAVED_STEP:
+            accelerator.save_state(folder)
+    return losses
+
+
+def train_in_lightning(folder, resumes):
+    losses = []
+
+    class LanguageModel(load_snippet("OrthDionModule")):
+        def __init__(self):
+            super().__init__()
+            # The parameters keep their names, which key the random streams.
+            llama = make_model()
+            self.model = llama.model
+            self.lm_head = llama.lm_head
+
+        def training_step(self, batch):
+            tokens, targets = draw_batch(self.global_rank, self.global_step + 1)
+            loss = compute_loss(self.lm_head(self.model(tokens).last_hidden_state), targets)
+            losses.append(loss.item())
+            return loss
+
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=dist.get_world_size(),
+        strategy="ddp",
+        max_steps=STEPS,
+        callbacks=ModelCheckpoint(folder, "{step}", save_top_k=-1),
+        logger=False,
+        enable_progress_bar=False,
+    )
+    epoch = DataLoader(range(SAVED_STEP * dist.get_world_size()))
+    trainer.fit(LanguageModel(), epoch, ckpt_path=folder / f"step={SAVED_STEP}.ckpt" if resumes else None)
+    return losses
+
+
+TRAINERS = {"transformers": train_in_trainer, "accelerate": train_in_accelerate, "lightning": train_in_lightning}

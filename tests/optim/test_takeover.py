@@ -1,0 +1,51 @@
+"""With ``replicas``, the optimizer replaces the all-reduce of DDP or HSDP, or warns that it has not."""
+
+import pytest
+import torch
+
+from simdist.optim import OrthDion
+from tests.optim import takeover_checks
+from tests.optim.cases import SETTINGS, Net, train
+from tests.optim.torchrun import run_torchrun
+
+TAKEN_OVER = ["wrapped later", "wrapped later, with a group", "wrapped earlier", "wrapped twice"]
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("takeover")
+    run_torchrun(4, takeover_checks.__file__, folder)
+    return [torch.load(folder / f"{rank}.pt") for rank in range(4)]
+
+
+@pytest.mark.parametrize("setup", [*TAKEN_OVER, "hsdp", "hsdp with a factor", "ddp within a replica", "own hook"])
+def test_updates_match_one_process_and_only_a_second_reduction_warns(ranks, setup):
+    model = Net()
+    expected = train(model, OrthDion(model, **SETTINGS), range(4))
+    is_averaged = setup == "own hook"
+    assert torch.equal(ranks[0][setup]["grad"], ranks[2][setup]["grad"]) == is_averaged
+    for found in ranks:
+        torch.testing.assert_close(found[setup]["params"], expected, rtol=0, atol=1e-10)
+        assert [message.partition(":")[0] for message in found[setup]["warnings"]] == ["replicas"] * is_averaged
+
+
+def test_a_divide_factor_keeps_its_meaning(ranks):
+    torch.testing.assert_close(ranks[0]["hsdp with a factor"]["grad"], ranks[0]["hsdp"]["grad"])
+
+
+def test_a_state_without_its_number_of_replicas_warns(ranks):
+    assert "more than 4" in ranks[1]["no origin"]
+
+
+def test_an_optimizer_from_before_the_process_group_warns(ranks):
+    (message,) = ranks[1]["before the group"]["warnings"]
+    assert message.startswith("replicas:")
+    assert "init_process_group" in message
+
+
+def test_all_parameters_of_an_hsdp_model_are_required(ranks):
+    assert "'experts'" in ranks[0]["part of an hsdp model"]
+
+
+def test_roles_are_checked_under_fsdp(ranks):
+    assert "{'0.weight': 'head', '1.weight': 'matrix'}" in ranks[0]["roles"]

@@ -1,0 +1,96 @@
+"""A script for gloo ranks that trains, saves and resumes in the named trainers, with the code of the guide."""
+
+import sys
+import warnings
+from collections import Counter
+from importlib import import_module
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import TensorDataset
+
+from simdist.optim import OrthDion
+from simdist.workloads.data.split import TensorBatches
+from tests.pages.blocks import blocks_of
+
+STEPS = 4
+SAVED_STEP = 2
+BATCH = 2
+VOCABULARY = 256
+
+
+def load_snippet(name):
+    """Return the guide's function or class of this name."""
+    namespace = {"__name__": __name__}
+    for block in blocks_of("docs/compression.md"):
+        if any(f"{keyword} {one}(" in block.text for keyword in ("def", "class") for one in ("make_optimizer", name)):
+            exec(block.text, namespace)
+    return namespace[name]
+
+
+def make_data():
+    tokens = torch.randint(VOCABULARY, (100, 9), generator=torch.Generator().manual_seed(0))
+    return TensorDataset(tokens[:, :-1], tokens[:, 1:])
+
+
+def draw_batch(rank, step):
+    """Return the tokens and targets that a scenario gives this rank."""
+    return TensorBatches(make_data().tensors, 0.1, 0, BATCH, 0, torch.float32, "cpu").batch(rank, step)
+
+
+def compute_loss(output, targets):
+    return torch.nn.functional.cross_entropy(getattr(output, "logits", output).flatten(0, 1), targets.flatten())
+
+
+class StepRecorder(TorchDispatchMode):
+    """Records the bytes of each step as the process groups see them, including those of DDP's own reducer."""
+
+    def __init__(self):
+        super().__init__()
+        self.steps = []
+        self._sent = Counter()
+
+    def __torch_dispatch__(self, operator, types, arguments=(), options=None):
+        if any(issubclass(kind, DTensor) for kind in types):
+            return NotImplemented
+        name = operator.name()
+        if name.startswith(("c10d::allreduce", "c10d::allgather", "c10d::_allgather", "c10d::alltoall")):
+            (index,) = (i for i, one in enumerate(operator._schema.arguments) if one.name == "process_group")
+            ranks = tuple(dist.get_process_group_ranks(dist.ProcessGroup.unbox(arguments[index])))
+            # Between two ranks, an all-reduce and an all-gather each send their input once, and an all-to-all half.
+            size = sum(x.nbytes for x in tree_leaves(arguments[index - 1]))
+            self._sent[ranks] += size // 2 if "alltoall" in name else size
+        return operator(*arguments, **options or {})
+
+    def end_step(self, optimizer, *_):
+        if isinstance(optimizer, OrthDion):
+            params = [x for group in optimizer.param_groups for x in group["params"]]
+            shards = [(x.to_local() if isinstance(x, DTensor) else x).detach().clone() for x in params]
+            self.steps.append({"counted": dict(self._sent), "reported": optimizer.sent_bytes, "params": shards})
+            self._sent.clear()
+
+
+def record(train, folder, resumes):
+    with StepRecorder() as recorder, register_optimizer_step_post_hook(recorder.end_step):
+        losses = train(folder, resumes)
+    return {"steps": recorder.steps, "losses": losses}
+
+
+def main(folder, module, *names):
+    dist.init_process_group("gloo")
+    warnings.filterwarnings("error", module="simdist")
+    found = {}
+    for name in names:
+        train = import_module(module).TRAINERS[name]
+        found[name] = [record(train, Path(folder, name), resumes) for resumes in (False, True)]
+    torch.save(found, Path(folder, f"{dist.get_rank()}.pt"))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
