@@ -206,6 +206,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         groups = self._process_groups.by_axis
         with ExitStack() as checks:
             is_due = self._process_groups.replicas.size > 1 and not self._has_compared_gradients
+            is_due = is_due and not getattr(groups["replicas"], "has_placeholders", False)
             if is_due and (checksum := compute_checksum(grads.values())) > 0:
                 self._has_compared_gradients = True
                 checks.enter_context(compare_with_neighbor(checksum, groups["replicas"]))

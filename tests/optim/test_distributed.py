@@ -145,3 +145,11 @@ def test_a_launch_runs_buckets_without_threads_and_with_the_same_losses(tmp_path
         for name, more in {"plain": [], "buckets": ["--buckets", "4"]}.items()
     ]
     assert runs[1].steps.train_loss.tolist() == pytest.approx(runs[0].steps.train_loss.tolist(), rel=1e-6)
+
+
+@pytest.mark.exhaustive
+def test_placeholders_are_not_taken_for_averaged_gradients(tmp_path, capfd):
+    simdist.launch(example.__file__, ["--steps", "2"], workers=2, out=tmp_path, settings={"launch.shapes_only": True})
+    printed = capfd.readouterr()
+    assert "step 2" in printed.out
+    assert "Warning" not in printed.err

@@ -33,6 +33,8 @@ class RecordingGroup(dist.ProcessGroup):
         # The stubs lack this two-argument constructor, which is the one for Python subclasses.
         super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
         self._context = context
+        #: Tells :mod:`simdist.optim` that gradients are equal on all ranks only because they have no real values.
+        self.has_placeholders = context.spec.shapes_only
         self._communicator = Communicator(context, members)
         self._name = name
         self._description = description
