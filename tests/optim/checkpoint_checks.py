@@ -37,9 +37,13 @@ RECIPES = {
     "onebit_adam": partial(RuleOptimizer, rule=optimizers.OneBitAdam(lr=0.01, warmup_steps=3)),
     "torch": partial(RuleOptimizer, rule=wrap_torch_optimizer(torch.optim.AdamW)(lr=0.01)),
 }
-#: Replicas and shards. ``hsdp`` gives FSDP2 both dimensions of the mesh, and ``shards`` only one.
-MESHES = {"ddp": (4, 1), "shards": (2, 2), "hsdp": (2, 2), "fsdp": (1, 4)}
-MOVES = [*((mesh, mesh) for mesh in MESHES), ("ddp", "hsdp"), ("shards", "ddp"), ("hsdp", "fsdp"), ("fsdp", "ddp")]
+#: Replicas and shards. ``hsdp`` gives FSDP2 both dimensions of the mesh, and ``shards`` only one. In ``pairs``, each
+#: replica is two DDP ranks.
+MESHES = {"ddp": (4, 1), "shards": (2, 2), "hsdp": (2, 2), "fsdp": (1, 4), "pairs": (2, 1)}
+MOVES = [
+    *((mesh, mesh) for mesh in ("ddp", "shards", "hsdp", "fsdp")),
+    *(("ddp", "hsdp"), ("shards", "ddp"), ("hsdp", "fsdp"), ("fsdp", "ddp"), ("hsdp", "pairs")),
+]
 #: How the state is stored, whether the ranks consolidate it first, and PyTorch's options.
 ROUTES = {
     "file per rank": ("rank files", False, None),
@@ -69,12 +73,13 @@ def build(recipe, mesh_name, meshes, weights=None):
     model.double()
     if weights is not None:
         nn.utils.vector_to_parameters(weights.clone(), model.parameters())
-    mesh = meshes[MESHES[mesh_name]]
-    if mesh_name == "ddp":
-        model = DistributedDataParallel(model)
+    replicas, shards = MESHES[mesh_name]
+    mesh = meshes[replicas, 4 // replicas]
+    if shards == 1:
+        model = DistributedDataParallel(model, process_group=None if replicas == 4 else mesh["shard"].get_group())
     else:
         fully_shard(model, mesh=mesh if mesh_name == "hsdp" else mesh["shard"])
-    return model, RECIPES[recipe](model, replicas=mesh["replicate"] if mesh_name == "shards" else model)
+    return model, RECIPES[recipe](model, replicas=mesh["replicate"] if mesh_name in ("shards", "pairs") else model)
 
 
 def train(model, optimizer, steps):

@@ -29,6 +29,8 @@ def list_working_routes(recipe, move):
         routes = set(ROUTES) - (OF_RANK_0 if before[0] > 1 else {"file of rank 0"})
     elif recipe == "onebit_adam":  # each replica holds a slice of one error
         routes = set()
+    elif before[0] == after[0] and recipe == "orth_dion":
+        routes = set(ROUTES) - OF_RANK_0 - {"file per rank"}
     else:
         routes = DISTRIBUTED_FILES | {"consolidated file"} | ({"full"} if before[0] == 1 else set())
     if before[1] > 1:
