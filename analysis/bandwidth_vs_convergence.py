@@ -20,7 +20,7 @@ from simdist.results.formats.markdown import escape_markdown
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import build_report_data, build_tables
 from simdist.results.summary_tables.base import Cell, Table
-from simdist.runs.retime.comparison import build_comparison
+from simdist.studies.comparison import build_comparison
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -75,29 +75,34 @@ PACKAGES = {
     # Execution
     "engines": "program codecs exchange communication timing files machine",
     "optim": "program codecs aggregation optimizers workloads parallelism engines",
-    "launcher": "program codecs workloads communication engines machine",
-    "ray": "program engines launcher files machine",
-    # Settings
-    "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
-    "engines launcher files machine",
+    "ray": "program engines files machine",
     # Output
     "results": "program communication network timing files machine",
     "tracking": "results files machine",
+    # Settings
+    "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
+    "engines results files machine",
     # Settings from measurements
     "calibration": "communication network timing scenario results files",
-    # Runs and their interfaces
+    # Runs
     "runs": "program codecs parallelism workloads schedules communication network timing engines ray scenario results "
-    "launcher tracking files machine",
-    "studies": "ray scenario results runs files machine",
-    "api": "calibration scenario results tracking runs studies files machine",
-    "testing": "codecs aggregation optimizers schedules communication engines scenario results runs api",
-    "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs studies "
-    "calibration files machine",
+    "tracking files machine",
+    # Leaves, which a plain run does not load
+    "planner": "program codecs parallelism workloads schedules communication network timing engines scenario results "
+    "runs files machine",
+    "launcher": "program codecs workloads communication network timing engines ray scenario results runs tracking "
+    "files machine",
+    # Interfaces
+    "studies": "ray scenario results runs planner launcher files machine",
+    "api": "calibration scenario results tracking runs planner launcher studies files machine",
+    "testing": "codecs aggregation optimizers schedules communication engines scenario results runs planner api",
+    "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs planner "
+    "launcher studies calibration files machine",
 }
 
 #: The only files that may import each library.
 LIBRARY_USERS: dict[str, tuple[str, ...]] = {
-    "ray": ("simdist/ray/*.py",),
+    "ray": ("simdist/ray/*.py", "simdist/launcher/driver/script_hosts.py"),
     "networkx": ("simdist/network/*.py", "simdist/schedules/decentralized/graphs.py", "scenarios/custom_topology.py"),
     "numba": ("simdist/network/flow_solver.py", "simdist/optimizers/adamw_kernel.py"),
     "matplotlib": (
@@ -174,8 +179,9 @@ WALL_TIME = (
     "simdist/runs/checkpointing.py",
     "simdist/results/io/output_folder.py",
     "simdist/runs/event/record.py",
-    "simdist/runs/launch/record.py",
-    "simdist/runs/launch/folder.py",
+    "simdist/launcher/driver/record.py",
+    "simdist/launcher/driver/folder.py",
+    "simdist/launcher/driver/script_hosts.py",
     "simdist/launcher/block.py",
     "simdist/launcher/host*.py",
     "simdist/launcher/rank/compute_meters.py",
@@ -344,6 +350,11 @@ def test_package_does_not_load_torch(package: str) -> None:
     assert not wrong, "\n".join(wrong)
 
 
+@pytest.mark.parametrize("module", ["simdist.api.training", "simdist.commands.cli", "simdist.runs.runner"])
+def test_a_plain_run_loads_neither_planner_nor_launcher(module: str) -> None:
+    assert [name for name in loaded_by(module) if within(name, ["simdist.planner", "simdist.launcher"])] == []
+
+
 def test_plotting_scripts_import_only_results() -> None:
     """Scenario files in the same folders are exempt."""
 
@@ -356,7 +367,7 @@ def test_plotting_scripts_import_only_results() -> None:
         for file in SCRIPTS
         if file.startswith("analysis/") and not matches(file, COMPARISON_SCRIPTS) and not is_scenario(file)
     ]
-    allowed = {"simdist.results", "simdist.runs.retime.comparison"}
+    allowed = {"simdist.results", "simdist.studies.comparison"}
     wrong = [
         f"{file}:{found.line}: {found.module}"
         for file in scripts

@@ -17,7 +17,7 @@ import pytest
 
 from simdist.commands.cli import app
 from simdist.files.yaml_io import parse_yaml
-from simdist.runs.estimate.published_losses import PUBLISHED_LOSSES
+from simdist.planner.published_losses import PUBLISHED_LOSSES
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load, load_scenario

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-PRELOADED = ("torch", "torch._dynamo", "simdist.runs.runner", "simdist.runs.estimate.core")
+PRELOADED = ("torch", "torch._dynamo", "simdist.runs.runner", "simdist.planner.core")
 
 
 class WarmPython:

@@ -13,8 +13,8 @@ from typing import Any
 
 import simdist
 from analysis.findings.step_times import list_rates
-from simdist.runs.estimate.core import RunEstimate
-from simdist.runs.estimate.retiming import retime_step, scale_slow_links
+from simdist.planner.core import RunEstimate
+from simdist.planner.retiming import retime_step, scale_slow_links
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.workloads.presets import presets
 

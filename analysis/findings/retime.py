@@ -25,7 +25,7 @@ from analysis.findings.recompute import HERE
 from analysis.findings.step_times import add_times, list_rates, measure_methods
 from scenarios import bandwidth_vs_convergence, token_budget_study
 from simdist import Scenario, StudySettings, Sweep
-from simdist.runs.estimate.one_site_run import is_exact, plan_one_site
+from simdist.planner.one_site_run import is_exact, plan_one_site
 from simdist.scenario.overrides import override
 
 _RATES = list_rates(1e6, 1e10)

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from simdist.api.results import Run
+from simdist.launcher.driver.execution import launch_script
+from simdist.launcher.driver.layout import LaunchLayout
 from simdist.machine.terminal import print_notice
 from simdist.results.io.run_reader import read_run
-from simdist.runs.estimate.site_specs import Cluster, parse_cluster
-from simdist.runs.launch.driver import launch_script
-from simdist.runs.launch.layout import LaunchLayout
 from simdist.runs.measured_step import parse_measured_step
+from simdist.runs.site_specs import Cluster, parse_cluster
 
 
 def launch(

@@ -15,10 +15,10 @@ from simdist.results.figures.print_width import (
 )
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
-from simdist.runs.estimate.site_specs import Cluster
-from simdist.runs.retime.comparison import build_comparison, note_partial_settings
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
+from simdist.runs.site_specs import Cluster
+from simdist.studies.comparison import build_comparison, note_partial_settings
 
 
 def load(*places: str | Path) -> Run | Study:

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any, overload
 
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
+from simdist.planner import ranking
+from simdist.planner.core import RunEstimate
+from simdist.planner.core import plan as planned
+from simdist.planner.lazy_fields import replace_lazily
+from simdist.planner.measured_speed import calibrate_plan
+from simdist.planner.model_argument import is_bare_model
+from simdist.planner.model_replacement import build_plan_points
+from simdist.planner.notes import list_baseline_notes, list_plan_notes
 from simdist.results.unused_settings import parse_unused_key
-from simdist.runs.estimate import ranking
-from simdist.runs.estimate.core import RunEstimate
-from simdist.runs.estimate.core import plan as planned
-from simdist.runs.estimate.lazy_fields import replace_lazily
-from simdist.runs.estimate.measured_speed import calibrate_plan
-from simdist.runs.estimate.model_argument import is_bare_model
-from simdist.runs.estimate.notes import list_baseline_notes, list_plan_notes
-from simdist.runs.estimate.site_specs import Cluster, parse_cluster
-from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
-from simdist.runs.model_replacement import build_plan_points
+from simdist.runs.site_specs import Cluster, parse_cluster
+from simdist.runs.sites import SiteLayout
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
 
@@ -122,7 +122,7 @@ def plan(
     given = set(fixed) if is_bare_model(model) else {"wire"}
     if any(scenario.losses for scenario in points.values()):
         from simdist.api.loading import load
-        from simdist.runs.estimate.imported_run import write_imported_runs
+        from simdist.planner.imported_run import write_imported_runs
 
         folder, runs = write_imported_runs(points, None if out is None else Path(out))
         _print_unused(note for own in list_plan_notes([run.recorded for run in runs.values()], given) for note in own)

@@ -13,8 +13,8 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.io.run_reader import Run, align_runs
 from simdist.runs.retime.alignment import align_gpu_times
-from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.studies.comparison import build_comparison
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -25,10 +25,10 @@ from simdist.results.io.run_reader import align_runs, find_runs, read_retimed_ru
 from simdist.results.numerics import NumericsWarning
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
-from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.site_options import SiteOptions
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
+from simdist.studies.comparison import build_comparison
 from simdist.units import format_size, format_time, parse_rate, parse_time
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from simdist.api.results import Run, Study
 from simdist.api.training import StrPath, api_call_context, choose_output_folder, normalize_grid, open_progress_board
 from simdist.results.io.run_reader import read_run
 from simdist.results.io.tuning_file import read_tunings
-from simdist.runs.estimate.site_specs import Cluster
 from simdist.runs.site_options import SiteOptions
+from simdist.runs.site_specs import Cluster
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario
 from simdist.scenario.validation_errors import validate_settings

@@ -19,12 +19,12 @@ from simdist.results.io.run_reader import read_run
 from simdist.results.io.schemas import read_yaml
 from simdist.results.progress import Progress
 from simdist.runs.callbacks import OnStep, RunCallbacks
-from simdist.runs.estimate.site_specs import Cluster
 from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import keep_stored_padding, warn_of_rerun
 from simdist.runs.retime.grids import check_retiming, count_networks, retime_trained
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.site_options import SiteOptions
+from simdist.runs.site_specs import Cluster
 from simdist.runs.sweep.progress import SweepProgress
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
@@ -126,7 +126,7 @@ def _repeat_launch(
     track: str | Sequence[str],
     networks: Mapping[str, list[Any]],
 ) -> Run:
-    from simdist.runs.launch.driver import launch_script
+    from simdist.launcher.driver.execution import launch_script
     from simdist.runs.relaunch import check_relaunch
     from simdist.tracking.exporter import Exporter
 

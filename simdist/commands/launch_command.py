@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_command
+from simdist.launcher.driver.caveats import describe_caveats
+from simdist.launcher.driver.execution import launch_script
+from simdist.launcher.driver.host_limit import describe_host_limit
 from simdist.machine.terminal import print_notice
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.results.imported_losses import describe_ending
-from simdist.runs.launch.caveats import describe_caveats
-from simdist.runs.launch.driver import launch_script
-from simdist.runs.launch.host_limit import describe_host_limit
 from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.resume_validation import check_timing_keys

@@ -27,23 +27,23 @@ from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.forked_call import start_forked
 from simdist.machine.terminal import print_notice
+from simdist.planner.core import RunEstimate, SimulatorCache
+from simdist.planner.lazy_fields import replace_lazily
+from simdist.planner.measured_speed import calibrate_plan
+from simdist.planner.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
+from simdist.planner.model_argument import is_bare_model
+from simdist.planner.model_replacement import build_plan_points
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.notes import list_plan_notes
+from simdist.planner.remedies import find_remedy
+from simdist.planner.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
 from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
 from simdist.results.io.recorder import Recorder, mean_times, write_json
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache
-from simdist.runs.estimate.lazy_fields import replace_lazily
-from simdist.runs.estimate.measured_speed import calibrate_plan
-from simdist.runs.estimate.memory_fit import MemoryFit, change_plan, fit_memory, plan_in_memory
-from simdist.runs.estimate.model_argument import is_bare_model
-from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.notes import list_plan_notes
-from simdist.runs.estimate.remedies import find_remedy
-from simdist.runs.estimate.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
-from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.measured_step import MeasuredStep
-from simdist.runs.model_replacement import build_plan_points
+from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.link_rates import explain_bandwidth_plateaus
 from simdist.scenario.loading import parse_over, parse_set

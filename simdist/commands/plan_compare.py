@@ -29,18 +29,13 @@ from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
 from simdist.network.bottleneck_links import list_main_rates
-from simdist.results.compare.labels import join_labels
-from simdist.results.io.atomic import write_text_atomically
-from simdist.results.io.output_folder import claim_folder, create_unique_folder
-from simdist.results.io.recorder import write_json
-from simdist.runs.estimate.candidates import BASELINE, LABELS
-from simdist.runs.estimate.core import RunEstimate
-from simdist.runs.estimate.crossover import Crossover, find_crossover
-from simdist.runs.estimate.memory_fit import rank_fit
-from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.notes import list_baseline_notes
-from simdist.runs.estimate.one_site import list_sites
-from simdist.runs.estimate.ranking import (
+from simdist.planner.candidates import BASELINE, LABELS
+from simdist.planner.core import RunEstimate
+from simdist.planner.crossover import Crossover, find_crossover
+from simdist.planner.memory_fit import rank_fit
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.notes import list_baseline_notes
+from simdist.planner.ranking import (
     DEFAULT_UTILIZATION,
     ONE_SITE,
     OWN_METHOD,
@@ -49,9 +44,14 @@ from simdist.runs.estimate.ranking import (
     add_bf16_label,
     rank_methods,
 )
-from simdist.runs.estimate.remedies import MIN_SPEEDUP
-from simdist.runs.estimate.retiming import find_slow_link
-from simdist.runs.estimate.site_selection import has_unequal_sites
+from simdist.planner.remedies import MIN_SPEEDUP
+from simdist.planner.retiming import find_slow_link
+from simdist.planner.site_selection import has_unequal_sites
+from simdist.results.compare.labels import join_labels
+from simdist.results.io.atomic import write_text_atomically
+from simdist.results.io.output_folder import claim_folder, create_unique_folder
+from simdist.results.io.recorder import write_json
+from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
 from simdist.units import format_count, format_rate, format_size, format_time

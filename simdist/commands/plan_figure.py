@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
+from simdist.planner.core import RunEstimate
+from simdist.planner.memory import PEAK_COMPONENT_LABELS
 from simdist.results.figures.memory import MemoryInterval, plot_memory_over_step
-from simdist.runs.estimate.core import RunEstimate
-from simdist.runs.estimate.memory import PEAK_COMPONENT_LABELS
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from simdist.commands.plan_reduce_dtype import describe_reduce_dtype
 from simdist.network.builtin_topologies.sites import Sites
-from simdist.runs.estimate.core import RunEstimate
+from simdist.planner.core import RunEstimate
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario
 from simdist.scenario.link_rates import get_other_rate_settings

@@ -7,9 +7,9 @@ from typing import Any
 
 from simdist.commands.plan_summary import format_options
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.estimate.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
-from simdist.runs.estimate.memory_fit import MemoryFit
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
+from simdist.planner.memory_fit import MemoryFit
 from simdist.scenario import Scenario
 
 #: See "Plans on GPUs" in docs/fidelity.md.

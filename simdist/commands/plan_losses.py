@@ -8,9 +8,9 @@ from typing import Any
 
 from simdist.commands.plan_header import format_plan_header
 from simdist.errors import format_command
+from simdist.planner.imported_run import ImportedRun, describe_batch, write_imported_runs
+from simdist.planner.notes import list_plan_notes
 from simdist.results.imported_losses import describe_ending, describe_estimate
-from simdist.runs.estimate.imported_run import ImportedRun, describe_batch, write_imported_runs
-from simdist.runs.estimate.notes import list_plan_notes
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
 from simdist.scenario import Scenario
 from simdist.units import SECONDS_PER_DAY, format_count, format_days, format_time
@@ -23,7 +23,7 @@ def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: flo
         tokens: a token budget for which the training time is shown too.
 
     Raises:
-        InputError: see :func:`simdist.runs.estimate.imported_run.write_imported_runs`.
+        InputError: see :func:`simdist.planner.imported_run.write_imported_runs`.
     """
     folder, runs = write_imported_runs(points, out)
     plans, notes = {}, list[str]()

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
-from simdist.runs.estimate.lazy_fields import replace_lazily
+from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.planner.lazy_fields import replace_lazily
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 
@@ -34,7 +34,7 @@ def plan_with_both_dtypes(scenario: Scenario, simulators: SimulatorCache | None 
     """Estimate a scenario, plus its step time with fp32 and bf16 gradient reduction swapped if that could matter.
 
     Raises:
-        InputError: see :func:`simdist.runs.estimate.core.plan`.
+        InputError: see :func:`simdist.planner.core.plan`.
     """
     simulators = simulators or SimulatorCache()
     planned, codec = plan(scenario, simulators), scenario.codecs["grads"]

@@ -7,14 +7,14 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from simdist.planner.core import RunEstimate
+from simdist.planner.memory import SAFETY_MARGIN
+from simdist.planner.memory_fit import MemoryFit
+from simdist.planner.remedies import Remedy
+from simdist.planner.site_selection import UnhelpfulSites
 from simdist.results.compare.labels import join_words
-from simdist.runs.estimate.batch_split import can_split_batch
-from simdist.runs.estimate.core import RunEstimate
-from simdist.runs.estimate.memory import SAFETY_MARGIN
-from simdist.runs.estimate.memory_fit import MemoryFit
-from simdist.runs.estimate.one_site import list_sites
-from simdist.runs.estimate.remedies import Remedy
-from simdist.runs.estimate.site_selection import UnhelpfulSites
+from simdist.runs.batch_split import can_split_batch
+from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
 from simdist.units import format_count, format_days, format_size, format_time
 

@@ -6,13 +6,13 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
-from simdist.runs.estimate.memory import PEAK_COMPONENT_LABELS
+from simdist.planner.memory import PEAK_COMPONENT_LABELS
 from simdist.units import format_size, format_time
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from simdist.runs.estimate.core import RunEstimate
+    from simdist.planner.core import RunEstimate
 
 NamedPlans: TypeAlias = "Sequence[tuple[str, RunEstimate]]"
 

@@ -35,10 +35,10 @@ from simdist.results.summary_tables.budgets import build_loss_in_time_table
 from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
-from simdist.runs.retime.comparison import build_comparison, note_partial_settings
 from simdist.runs.retime.missing_costs import MISSING_COSTS_NOTE
 from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
 from simdist.scenario.overrides import parse_set
+from simdist.studies.comparison import build_comparison, note_partial_settings
 
 #: Tables printed by ``--verbose``.
 VERBOSE_TABLES = ("winners", "assumptions", "baseline", "methods", "bottlenecks", "bandwidth_needed")
@@ -76,7 +76,7 @@ def report_command(
             paper.
         chosen: comma-separated names of the tables to print instead of the summary, or ``all``.
         verbose: whether to print the detailed tables after the summary.
-        trusted: see :func:`simdist.runs.retime.comparison.build_comparison`.
+        trusted: see :func:`simdist.studies.comparison.build_comparison`.
         figure_width: the printed width of the figures, such as ``column`` or ``84mm``.
         figures: comma-separated names of the only figures to write, in place of the report and its tables.
         retime: the timing keys and values at which the user has just had the runs retimed.

@@ -115,7 +115,7 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
     },
     "simdist.commands.output": {"answers": "handle_output"},
     "simdist.commands.plan_command": {
-        "BASE": "simdist.runs.estimate.model_scenarios:DEFAULT_SCENARIO",
+        "BASE": "simdist.planner.model_scenarios:DEFAULT_SCENARIO",
         "headline": "format_plan_header",
         "write": "write_plan",
     },
@@ -961,8 +961,8 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "run_irregular": "train",
         "run_lockstep": "train",
     },
-    "simdist.runs.estimate.core": {"COMPRESSED": "COMPRESSION_PURPOSES", "Planned": "RunEstimate"},
-    "simdist.runs.estimate.memory": {
+    "simdist.planner.core": {"COMPRESSED": "COMPRESSION_PURPOSES", "Planned": "RunEstimate"},
+    "simdist.planner.memory": {
         "AT_PEAK": "PEAK_COMPONENT_LABELS",
         "SPARE": "SAFETY_MARGIN",
         "WAYS": "CHECKPOINTING_MODES",
@@ -970,14 +970,14 @@ RENAMED_NAMES: dict[str, dict[str, str]] = {
         "reduced_format": "resolve_reduce_dtype",
         "working_format": "resolve_compute_dtype",
     },
-    "simdist.runs.estimate.model_scenarios": {
+    "simdist.planner.model_scenarios": {
         "BASE": "DEFAULT_SCENARIO",
         "SERVERS": "SERVER_DEFAULTS",
         "combinations": "build_plan_scenarios",
     },
-    "simdist.runs.estimate.steps": {
+    "simdist.planner.steps": {
         "PlannedSteps": "StepEstimates",
-        "of_each": "simdist.runs.estimate.per_worker:estimate_per_worker_steps",
+        "of_each": "simdist.planner.per_worker:estimate_per_worker_steps",
         "of_one_for_all": "estimate_uniform_steps",
         "shapes_suffice": "translate_meta_errors",
     },

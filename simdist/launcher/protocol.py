@@ -8,17 +8,10 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import ComputeOp, StepOps
 
-#: The operations that ``--wire`` can encode.
-ENCODED_OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast", "send")
 #: Seconds that a rank has to exit once it is told to.
 EXIT_SECONDS = 10.0
 #: The failure of a rank after which the driver starts the launch again, without ``fast_forward``.
 LATE_PARTIAL_BACKWARD = "ran a partial or repeated backward pass after passes had been replayed"
-#: The columns of ``steps.parquet`` that simdist fills, and that a script therefore cannot log.
-RESERVED_COLUMNS = frozenset(
-    {"step", "sent_bytes_total", "sent_bytes_per_worker"}
-    | {f"{kind}_seconds" for kind in ("simulated", "compute", "exposed_comm", "hidden_comm", "wall")}
-)
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.builtin_topologies.two_level import TwoLevel
 from simdist.network.builtin_topologies.wan import Wan
 from simdist.network.topology import Topology
-from simdist.runs.estimate.site_specs import Cluster, SiteSpec, parse_cluster, parse_link
+from simdist.runs.site_specs import Cluster, SiteSpec, parse_cluster, parse_link
 from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.overrides import S, override
 from simdist.scenario.timing_config import Conditions
@@ -40,7 +40,7 @@ class SiteOptions:
     """Sites that the workers fill in rank order. Unlike in a plan, they change only ``network`` and ``compute``.
 
     Attributes:
-        sites, gpus_per_site, link, specs: see :class:`simdist.runs.estimate.sites.SiteLayout`. The sizes follow from
+        sites, gpus_per_site, link, specs: see :class:`simdist.runs.sites.SiteLayout`. The sizes follow from
             the number of workers, and a link alone applies to the sites that the network already has.
     """
 
@@ -151,7 +151,7 @@ class SiteOptions:
     def _replace_sites(
         self, timed: Scenario | Conditions, fixed: Mapping[str, Any], given: Mapping[str, Any]
     ) -> dict[str, Any]:
-        from simdist.runs.estimate.sites import SiteLayout  # Imported lazily: it loads torch.
+        from simdist.runs.sites import SiteLayout  # Imported lazily: it loads torch.
 
         layout = SiteLayout(*self._size_sites(timed.workers), self.link, self.specs)
         layout.check_settings(fixed)

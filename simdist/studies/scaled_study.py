@@ -7,11 +7,11 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
-from simdist.runs.estimate.candidates import BASELINE
-from simdist.runs.estimate.core import RunEstimate, plan
-from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.ranking import Ranking
-from simdist.runs.estimate.retiming import find_slow_link, retime_step, scale_slow_links
+from simdist.planner.candidates import BASELINE
+from simdist.planner.core import RunEstimate, plan
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.ranking import Ranking
+from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
 from simdist.scenario import Scenario
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings

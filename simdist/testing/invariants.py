@@ -18,9 +18,9 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.engine import LocalEngine
 from simdist.errors import InputError
 from simdist.optimizers import Rule
+from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.callbacks import OnStep
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stacking import list_per_worker_methods

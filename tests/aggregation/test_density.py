@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from simdist.aggregation import Compression, compressions
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.workload import ParamSpec, Task, Unit, Workload
 from tests.aggregation.catalogue import BY_PARAMETER

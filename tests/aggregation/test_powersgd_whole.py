@@ -5,7 +5,7 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from tests.parallelism.test_resharding import EXPERTS, TEACHER, train

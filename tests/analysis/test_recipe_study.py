@@ -10,8 +10,8 @@ import pytest
 from analysis.findings.recipes import design, outcomes
 from analysis.findings.recipes.__main__ import FIGURE, HERE
 from analysis.findings.recipes.figure import draw_figure
-from simdist.runs.estimate.candidates import list_candidates
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.candidates import list_candidates
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.scenario.overrides import override
 
 

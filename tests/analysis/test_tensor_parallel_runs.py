@@ -5,7 +5,7 @@ import pytest
 
 from analysis.fidelity.tensor_parallel.__main__ import ERRORS, tabulate
 from analysis.fidelity.tensor_parallel.prediction import HERE, convert_to_seconds, plan_step, read_tables
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario.loading import override
 
 

@@ -9,16 +9,16 @@ import pytest
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.files.yaml_io import dump_yaml
+from simdist.launcher.driver import execution
 from simdist.launcher.protocol import Outcome, StepRecord
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import build_report_data
 from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
-from simdist.runs.launch import driver
-from simdist.runs.retime.comparison import build_comparison
 from simdist.runs.retime.inputs import read_timing_config
 from simdist.runs.retime.required_bandwidth import tabulate_utilization
 from simdist.runs.retime.run_bottleneck import find_run_bottleneck
 from simdist.scenario.overrides import override
+from simdist.studies.comparison import build_comparison
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]
@@ -123,7 +123,7 @@ def start_ranks(spec, stdout=None):
 
 @pytest.fixture
 def launch_options(call, monkeypatch):
-    monkeypatch.setattr(driver, "run_on_local_host", start_ranks)
+    monkeypatch.setattr(execution, "run_on_local_host", start_ranks)
     Path("train.py").touch()
     return "--sites=2", "--gpus-per-site=1", "--link=10Gbit/s,0.4ms", "--set=network.collectives=ring"
 
@@ -169,7 +169,7 @@ def test_a_stored_run_needs_no_torch(ask, launch_options):
         "import sys; from pathlib import Path; from simdist.runs.retime.inputs import read_timing_config; "
         "from simdist.runs.retime.run_bottleneck import find_run_bottleneck; "
         "find_run_bottleneck(Path('run'), read_timing_config(Path('run'))); "
-        "heavy = ('torch', 'simdist.runs.estimate', 'simdist.runs.launch'); "
+        "heavy = ('torch', 'simdist.planner', 'simdist.launcher.driver'); "
         "print([name for name in sys.modules if name.startswith(heavy)])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"

@@ -4,10 +4,10 @@ import pytest
 from torch.distributed.run import get_args_parser
 
 from simdist.commands import launch_command
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
-from simdist.runs.estimate.site_specs import parse_cluster
-from simdist.runs.estimate.sites import SiteLayout
-from simdist.runs.launch.layout import review_nodes
+from simdist.launcher.driver.layout import review_nodes
+from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.runs.site_specs import parse_cluster
+from simdist.runs.sites import SiteLayout
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture

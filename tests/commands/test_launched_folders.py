@@ -17,6 +17,7 @@ import pytest
 import simdist
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, ReceiveOp, SendOp, StepOps, StreamOp
 from simdist.errors import InputError, RunError
+from simdist.launcher.driver import execution
 from simdist.launcher.protocol import Heartbeat, Outcome, ScriptSpec, StepRecord
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.grouping import label_runs
@@ -25,7 +26,6 @@ from simdist.results.io.recorder import read_rows
 from simdist.results.io.run_reader import read_run
 from simdist.results.live_status import read_run_statuses, write_progress
 from simdist.results.reporting.explorer_data import build_explorer_data
-from simdist.runs.launch import driver
 from simdist.runs.retime import required_bandwidth
 from tests.runs.resumed_runs import Call, call
 
@@ -67,7 +67,7 @@ def start_ranks(spec: ScriptSpec, stdout: int | None = None) -> Generator[StepRe
 
 @pytest.fixture
 def launch(call: Call, monkeypatch: pytest.MonkeyPatch) -> Generator[Launch, None, None]:
-    monkeypatch.setattr(driver, "run_on_local_host", start_ranks)
+    monkeypatch.setattr(execution, "run_on_local_host", start_ranks)
     Path("train.py").write_text(SCRIPT)
 
     def launched(name: str, *args: str, **options: Any) -> Path:
@@ -117,9 +117,9 @@ def test_saving_during_a_launch_changes_no_result(
                 shutil.copytree("runs/b", "killed")
             yield message
 
-    monkeypatch.setattr(driver, "run_on_local_host", start_and_observe)
+    monkeypatch.setattr(execution, "run_on_local_host", start_and_observe)
     for name, value in {"SAVE_SECONDS": 0, "SAVE_SHARE": math.inf, "MAX_REPLAYED_WAVES": replayed}.items():
-        monkeypatch.setattr(f"simdist.runs.launch.folder.{name}", value)
+        monkeypatch.setattr(f"simdist.launcher.driver.folder.{name}", value)
     assert {**read_run(launch("b")).summary, "wall_seconds": 0} == {**plain.summary, "wall_seconds": 0}
     assert set(saved) == set(range(1, STEPS + 1 if replayed else STEPS - 1))
     [retimed] = simdist.retime("killed", bandwidth="1Gbit/s")
@@ -130,7 +130,7 @@ def test_full_disk_names_the_folder(launch: Launch, monkeypatch: pytest.MonkeyPa
     def fail(*args: Any, **kwargs: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("simdist.runs.launch.folder.write_program", fail)
+    monkeypatch.setattr("simdist.launcher.driver.folder.write_program", fail)
     with pytest.raises(RunError, match=r"(?s)rank 1 failed.*disk is full.*runs/a"):
         launch("a", "--crash")
 

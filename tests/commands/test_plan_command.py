@@ -18,10 +18,10 @@ from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp
 from simdist.network import RailOptimised
 from simdist.parallelism.memory_model import MemorySnapshot
+from simdist.planner.core import RunEstimate, plan
+from simdist.planner.memory import SAFETY_MARGIN, resolve_compute_dtype
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.results.io.recorder import read_rows
-from simdist.runs.estimate.core import RunEstimate, plan
-from simdist.runs.estimate.memory import SAFETY_MARGIN, resolve_compute_dtype
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.loading import load_scenario, override
 

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 
 import simdist
 from simdist.commands.cli import app
-from simdist.runs.estimate import candidates
-from simdist.runs.estimate.candidates import CANDIDATES
-from simdist.runs.estimate.core import estimate_step_seconds, plan
-from simdist.runs.estimate.model_scenarios import vary_scenario
+from simdist.planner import candidates
+from simdist.planner.candidates import CANDIDATES
+from simdist.planner.core import estimate_step_seconds, plan
+from simdist.planner.model_scenarios import vary_scenario
 from simdist.studies.loading import load_study
 
 SMALL = {"workload.depth": 2, "workload.vocabulary": 4096}

@@ -9,8 +9,8 @@ import pytest
 from simdist.commands.plan_header import format_plan_header
 from simdist.commands.plan_reduce_dtype import MIN_STEP_FRACTION, plan_with_both_dtypes, planner
 from simdist.commands.plan_tables import build_plan_tables
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 

@@ -14,7 +14,7 @@ from simdist.compat.scenarios import upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.yaml_io import dump_yaml
 from simdist.network import RailOptimised, Star
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.loading import load, load_sweep, override, read_data
 from simdist.timing.compute.profiles import read_profile

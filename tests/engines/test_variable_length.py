@@ -11,10 +11,10 @@ from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import LocalEngine
 from simdist.engines.variable_length import support_variable_length
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.program import MeshShape
 from simdist.program.program import Program
 from simdist.results.io.step_columns import TIME_COLUMNS
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.launch_settings import configure_launch
 from tests.schedules.test_invariants import DEVICE, assert_same_run

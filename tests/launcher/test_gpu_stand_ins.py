@@ -14,14 +14,14 @@ from simdist.commands.launch_command import describe_launch
 from simdist.communication.descriptors import ComputeOp
 from simdist.communication.event_log import EventLog
 from simdist.compute_types import PassOperators, add_operators, count_attended_keys
+from simdist.launcher.driver.caveats import assess_caveats, describe_caveats
+from simdist.launcher.driver.files import guard_files
+from simdist.launcher.driver.host_limit import count_eager_calls, describe_host_limit
 from simdist.launcher.host_process import run_on_local_host
 from simdist.launcher.nvidia_smi import answer_command
 from simdist.launcher.protocol import ScriptSpec, StepRecord
 from simdist.launcher.rank.cuda_module import GPU_PROPERTIES
 from simdist.results.steady_steps import SteadySteps
-from simdist.runs.launch.caveats import assess_caveats, describe_caveats
-from simdist.runs.launch.files import guard_files
-from simdist.runs.launch.host_limit import count_eager_calls, describe_host_limit
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
 from simdist.timing.compute.device_specs import devices

@@ -7,11 +7,11 @@ import pytest
 import simdist
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.errors import InputError
+from simdist.launcher.driver import execution
 from simdist.launcher.protocol import DeviceMemory, Outcome, ShapeReport, StepRecord
 from simdist.results.compare.comparison import compare
 from simdist.results.io.run_reader import read_run
 from simdist.results.reporting.headline import state_conclusion
-from simdist.runs.launch import driver
 from tests.runs.resumed_runs import call
 
 __all__ = ["call"]
@@ -35,7 +35,7 @@ def start_ranks(spec, stdout):
 
 @pytest.fixture
 def launch(call, monkeypatch):
-    monkeypatch.setattr(driver, "run_on_local_host", start_ranks)
+    monkeypatch.setattr(execution, "run_on_local_host", start_ranks)
     Path("train.py").touch()
     Path("curve.csv").write_text("step,val_loss\n20,4\n40,3\n")
     return lambda steps, *args, **options: simdist.launch(

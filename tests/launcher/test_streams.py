@@ -3,9 +3,9 @@
 import pytest
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp
+from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.protocol import StepRecord
 from simdist.launcher.rank.recorder import Lane, Recorder
-from simdist.runs.launch.record import LaunchRecord
 from simdist.scenario.launch_settings import configure_launch
 from simdist.timing.event import collective_transfers
 

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import simdist
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 
 pytestmark = pytest.mark.slow

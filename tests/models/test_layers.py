@@ -10,8 +10,8 @@ import torch
 
 from simdist.engines.dry_run import META
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task
 from tests.models import layers

@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.workloads import ModuleWorkload
 from tests.runs.test_final_model import make_data
 from tests.runs.test_final_model import scenario as with_buffers

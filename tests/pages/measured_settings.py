@@ -17,7 +17,7 @@ from analysis.findings.intervals import design as intervals
 from analysis.findings.recipes import design, outcomes
 from scenarios import bandwidth_vs_convergence, low_communication, low_communication_study, rank_mismatch
 from simdist import Scenario
-from simdist.runs.estimate.candidates import BASELINE, list_candidates, select_precision
+from simdist.planner.candidates import BASELINE, list_candidates, select_precision
 from simdist.scenario.overrides import override
 from tests.pages.blocks import ROOT, blocks_of
 
@@ -156,14 +156,14 @@ CLAIMS = [
         ONE_SHARD | {"lr_schedule": "the script adds its own scheduler"},
     ),
     Claim(
-        "simdist/runs/estimate/candidates.py",
+        "simdist/planner/candidates.py",
         "best recipe",
         build_best_recipe,
         partial(apply_ranked_candidate, "Orth-Dion, 4-bit"),
         RANKED,
     ),
     Claim(
-        "simdist/runs/estimate/candidates.py",
+        "simdist/planner/candidates.py",
         TUNED_MULOCO,
         build_tuned_muloco,
         partial(apply_ranked_candidate, "MuLoCo, tuned"),

@@ -22,11 +22,11 @@ from simdist.commands import script_entry
 from simdist.commands.cli import app
 from simdist.commands.init_command import METHOD_FILE
 from simdist.commands.shell_completion import scenario_keys
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.registry import load_file
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
-from simdist.runs.estimate.site_specs import parse_cluster
-from simdist.runs.estimate.sites import SiteLayout
 from simdist.runs.resume_validation import check_timing_keys
+from simdist.runs.site_specs import parse_cluster
+from simdist.runs.sites import SiteLayout
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Scenario
 from simdist.scenario.dotted_keys import SECTION_SELECTORS

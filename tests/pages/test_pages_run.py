@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from simdist.runs.estimate.site_specs import parse_cluster
+from simdist.runs.site_specs import parse_cluster
 from tests.pages.blocks import BLOCKS, FINE_TUNING, ROOT, SHELLS, Block, blocks_of, commands
 from tests.pages.not_run import reason
 from tests.pages.workspace import SHOWN, key_of, populate

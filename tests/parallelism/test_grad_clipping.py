@@ -10,9 +10,9 @@ import torch
 
 from simdist.communication.descriptors import CollectiveOp
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.program.random import normal
 from simdist.runs.builders import build_job, build_task
-from simdist.runs.estimate.core import plan
 from tests.schedules.test_training_pass import GPT, Trained, scenario
 
 LIMIT, LR = 0.3, 0.02

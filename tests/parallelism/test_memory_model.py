@@ -18,9 +18,9 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from simdist.codecs import native
 from simdist.compute_types import Checkpointing
-from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.memory import CHECKPOINTING_MODES, PeakMemory
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.core import plan
+from simdist.planner.memory import CHECKPOINTING_MODES, PeakMemory
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.workloads.activation_memory import with_checkpointing
 from tests.parallelism import memory_models
 from tests.parallelism.real_fsdp import fake_processes

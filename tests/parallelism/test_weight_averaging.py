@@ -9,8 +9,8 @@ from torch.optim.swa_utils import AveragedModel, update_bn
 
 import simdist
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.estimate.core import plan
 from tests.runs import test_final_model as saved
 from tests.schedules.test_training_pass import Trained, close, scenario
 

@@ -3,7 +3,7 @@
 import pytest
 
 import simdist
-from simdist.runs.estimate.core import SimulatorCache, plan
+from simdist.planner.core import SimulatorCache, plan
 from simdist.scenario.overrides import override
 from tests.models.catalogue import MODELS
 from tests.parallelism import test_real_fsdp

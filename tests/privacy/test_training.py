@@ -8,7 +8,7 @@ import simdist
 from simdist.engines.forward_backward import compute_gradients
 from simdist.errors import InputError
 from simdist.parallelism.privacy.per_example import split_batch
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario.overrides import override
 from tests.privacy.models import compute_loss, configure, describe_module, make_job, make_model
 

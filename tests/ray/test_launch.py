@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from simdist.errors import InputError, RunError
+from simdist.launcher.driver.execution import launch_script
 from simdist.launcher.protocol import Exit
 from simdist.launcher.relay import HostLink
-from simdist.runs.launch.driver import launch_script
 from simdist.scenario.launch_settings import configure_launch
 
 SCRIPT = """

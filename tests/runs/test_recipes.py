@@ -8,8 +8,8 @@ import pytest
 import simdist
 from simdist import Sweep
 from simdist.errors import InputError
-from simdist.runs.estimate.sites import SiteLayout
-from simdist.runs.model_replacement import build_plan_points
+from simdist.planner.model_replacement import build_plan_points
+from simdist.runs.sites import SiteLayout
 from simdist.workloads.presets import presets
 from tests.runs.recipes import make_scenario
 from tests.runs.resumed_runs import call, cut, same_run, summary

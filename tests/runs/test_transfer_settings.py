@@ -7,10 +7,10 @@ import yaml
 
 import simdist
 from simdist.commands.check_command import check_scenario, check_sweep
+from simdist.planner import candidates
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.results.compare.comparison import compare
 from simdist.results.unused_settings import UNUSED
-from simdist.runs.estimate import candidates
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
 from simdist.runs.preparation import prepare_run
 from simdist.scenario import Sweep
 from simdist.scenario.overrides import override

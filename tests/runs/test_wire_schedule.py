@@ -9,10 +9,10 @@ import yaml
 import simdist
 from simdist import Scenario
 from simdist.optimizers import OrthDion
+from simdist.planner.core import plan
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.retiming import retime_step
 from simdist.results.numerics import NumericsWarning
-from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import vary_scenario
-from simdist.runs.estimate.retiming import retime_step
 from simdist.scenario.overrides import override
 from tests.runs.resumed_runs import call, summary
 

@@ -9,8 +9,8 @@ import torch
 import simdist
 from simdist.commands.reference_combinations import render_combinations
 from simdist.errors import InputError
+from simdist.planner.core import build_meta_task, plan
 from simdist.runs.builders import build_job, build_program, load_task
-from simdist.runs.estimate.core import build_meta_task, plan
 from simdist.scenario.combinations import EXCLUSIONS, FEATURES, list_unsupported
 from simdist.scenario.overrides import override, parse_set
 from simdist.schedules import DiLoCo, EveryStep, FedSpeed, Schedule, Sentinel, schedules

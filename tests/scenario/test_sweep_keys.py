@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from simdist.errors import InputError
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario import Sweep
 from simdist.scenario.loading import load, load_scenario, load_sweep

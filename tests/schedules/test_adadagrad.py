@@ -12,10 +12,10 @@ import torch
 import simdist
 from simdist.communication.descriptors import CollectiveOp
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.results.compare.warnings import list_warnings
 from simdist.results.io.batch_sizes import read_mean_batch_size
 from simdist.results.io.run_reader import read_run
-from simdist.runs.estimate.core import plan
 from tests.runs.resumed_runs import call
 from tests.schedules.test_training_pass import Trained, close, scenario
 

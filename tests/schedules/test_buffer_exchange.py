@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 import simdist
+from simdist.planner.core import plan
 from simdist.results.numerics import list_corrections
 from simdist.runs.builders import build_task
-from simdist.runs.estimate.core import plan
 from simdist.workloads import ModuleWorkload
 from tests.schedules.test_async_buffers import make_data, scenario
 

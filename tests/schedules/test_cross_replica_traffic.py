@@ -18,7 +18,7 @@ from simdist.communication.descriptors import CollectiveOp
 from simdist.communication.ledger import Ledger
 from simdist.optimizers import optimizers
 from simdist.optimizers.low_rank.adaptive_rank import AdaptiveRankOptimizer
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override

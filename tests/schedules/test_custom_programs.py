@@ -15,9 +15,9 @@ from simdist.aggregation.aggregation import Tensors
 from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.communication.algorithms import Direct
 from simdist.errors import SimdistError
+from simdist.planner.core import plan
 from simdist.program import Worker
 from simdist.program.program import Program, Report
-from simdist.runs.estimate.core import plan
 from simdist.schedules import Job, Schedule
 from tests.runs.resumed_runs import Call, call
 

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from simdist.engines.lockstep import LockstepBlock
 from simdist.optimizers import SGD, AdamW, Muon
+from simdist.planner.core import plan
 from simdist.runs.builders import build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.schedules import DiLoCo

@@ -11,9 +11,9 @@ import torch
 import simdist
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.runs.builders import build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules import schedules
 from tests.schedules.federated.lora import LORA_WORKLOAD

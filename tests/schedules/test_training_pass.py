@@ -12,8 +12,8 @@ from torch import Tensor
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
 from simdist.communication.ledger import Ledger
+from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.workloads.workload import Task

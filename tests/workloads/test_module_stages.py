@@ -6,8 +6,8 @@ from safetensors.torch import load_file
 
 import simdist
 from simdist.errors import InputError, RunError
+from simdist.planner.core import plan
 from simdist.program.objective import MicroBatch, RngKey
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from tests.workloads import staged_models as models
 

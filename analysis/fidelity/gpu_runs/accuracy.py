@@ -9,11 +9,11 @@ import pandas as pd
 
 from analysis.fidelity.gpu_runs.tables import GIB, SERVER_GPUS, build_scenario
 from simdist.errors import InputError
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
-from simdist.runs.estimate.measured_speed import calibrate_plan
-from simdist.runs.estimate.memory import SAFETY_MARGIN
-from simdist.runs.estimate.memory_fit import has_room
-from simdist.runs.estimate.step_range import count_critical_seconds
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.measured_speed import calibrate_plan
+from simdist.planner.memory import SAFETY_MARGIN
+from simdist.planner.memory_fit import has_room
+from simdist.planner.step_range import count_critical_seconds
 from simdist.runs.measured_step import MeasuredStep
 
 DEFAULTS = "Defaults"

@@ -18,7 +18,7 @@ from scipy.optimize import least_squares
 from analysis.fidelity.gpu_runs.tables import SERVER_GPUS, build_scenario
 from simdist.communication.descriptors import ComputeOp
 from simdist.errors import InputError
-from simdist.runs.estimate.core import SimulatorCache, plan
+from simdist.planner.core import SimulatorCache, plan
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario.overrides import override
 from simdist.timing.compute.operator_model import SOFTWARE, OperatorModel, Software

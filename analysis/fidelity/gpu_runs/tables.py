@@ -7,7 +7,7 @@ from typing import Any
 
 import pandas as pd
 
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 
 GIB = 2**30

@@ -17,7 +17,7 @@ from analysis.fidelity.published.__main__ import format_table
 from analysis.fidelity.published_runs.__main__ import summary
 from analysis.fidelity.published_runs.pricing import fit
 from analysis.fidelity.published_runs.rows import tables
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.loading import override
 from simdist.timing.lockstep_clock import LockstepClock

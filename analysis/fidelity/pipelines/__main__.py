@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from analysis.fidelity.published.__main__ import format_table
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 
 ERRORS = Path(__file__).with_name("errors.csv")

@@ -13,8 +13,8 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import to_matmul_dtype
 from simdist.engines.codec_costs import coding_op
 from simdist.linalg import costs
-from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.core import plan
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.compute.settings import ComputeSettings
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from analysis.fidelity.published_runs.ranges import Step
 from analysis.fidelity.published_runs.rows import Run, Table
-from simdist.runs.estimate.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.runs.measured_step import calibrate
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario.loading import override

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from simdist.files.yaml_io import parse_yaml
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.scenario import Scenario
 
 HERE = Path(__file__).parent

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from analysis.fidelity.published_runs.pricing import GIB, published_seconds
 from analysis.fidelity.published_runs.rows import Run, Table, table_of
 from simdist.files.yaml_io import parse_yaml
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.runs.measured_step import calibrate
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override

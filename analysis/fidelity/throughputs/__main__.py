@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from simdist.errors import SimdistError
 from simdist.files.yaml_io import parse_yaml
-from simdist.runs.estimate.core import RunEstimate, plan
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.core import RunEstimate, plan
+from simdist.planner.model_scenarios import build_plan_scenarios
 
 HERE = Path(__file__).parent
 #: MosaicML's models (MPT) are GPT-2 in other sizes, without learned positions

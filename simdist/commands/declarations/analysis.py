@@ -128,8 +128,8 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
-        from simdist.runs.estimate.sites import SiteLayout
         from simdist.runs.measured_step import parse_measured_step
+        from simdist.runs.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
         from simdist.units import parse_count
 

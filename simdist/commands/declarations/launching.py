@@ -105,9 +105,9 @@ def launch(
 ) -> dict[str, Any]:
     """Run a script on a simulated network, with torchrun's options."""
     from simdist.commands.launch_command import parse_wire, run_launch
-    from simdist.runs.estimate.site_specs import parse_cluster
-    from simdist.runs.launch.layout import SERVER_SIZE, LaunchLayout
+    from simdist.launcher.driver.layout import SERVER_SIZE, LaunchLayout
     from simdist.runs.measured_step import parse_measured_step
+    from simdist.runs.site_specs import parse_cluster
     from simdist.scenario.overrides import parse_over, parse_set
 
     if site and cluster:

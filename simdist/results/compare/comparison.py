@@ -451,7 +451,7 @@ def compare(
 ) -> Comparison:
     """Read the runs at or below ``paths``, group them into methods and choose the target loss.
 
-    Only stored times are used. :func:`simdist.runs.retime.comparison.build_comparison` simulates the missing ones, and
+    Only stored times are used. :func:`simdist.studies.comparison.build_comparison` simulates the missing ones, and
     adds one site alone.
 
     Args:

@@ -55,6 +55,8 @@ COLUMNS = {
 STEP_TIME_COLUMNS = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
 #: the columns that clocks provide under the same names and that a retiming replaces
 TIME_COLUMNS = ("simulated_seconds", *STEP_TIME_COLUMNS)
+#: the columns that simdist fills in a launch, and that the script therefore cannot log
+RESERVED_COLUMNS = frozenset({"step", "sent_bytes_total", "sent_bytes_per_worker", "wall_seconds", *TIME_COLUMNS})
 #: the columns whose last values, where defined, are copied to ``summary.json``
 DETECTION_COLUMNS = ("detection_precision", "detection_recall", "detection_f1")
 

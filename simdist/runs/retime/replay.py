@@ -26,9 +26,6 @@ from simdist.results.io.retimed_tables import LedgerTable, StepsTable
 from simdist.results.io.schemas import Summary, read_json, read_numeric_column, read_table
 from simdist.results.io.step_columns import TIME_COLUMNS
 from simdist.results.steady_steps import SteadySteps
-from simdist.runs.launch.caveats import assess_caveats
-from simdist.runs.launch.headline import summarize_steps
-from simdist.runs.launch.shapes import assess_memory
 from simdist.runs.mesh_history import MeshTraffic, list_former_conditions
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.runs.replay.bottleneck_search import BottleneckFinder
@@ -37,6 +34,8 @@ from simdist.runs.replay.events import EventSteps
 from simdist.runs.replay.lockstep import LockstepReplay, LockstepSteps
 from simdist.runs.replay.recording import Replay
 from simdist.runs.retime.inputs import check_roots, check_workers, read_repeated_steps, was_launched
+from simdist.runs.retime.launch_headline import summarize_steps
+from simdist.runs.retime.launch_shares import assess_caveats, assess_memory
 from simdist.runs.retime.missing_costs import lacks_costs
 from simdist.runs.retime.replay_result import ReplayResult as ReplayResult
 from simdist.scenario.timing_config import Conditions

@@ -342,3 +342,16 @@ for _name, _device in {
     ),
 }.items():
     devices.register(_name)(_device)
+
+
+def judge_memory(in_use: float, reserved: float, device: float | None, qualifier: str = "") -> str:
+    """Return whether a worker fits in a device's memory, given in bytes, as plans and launches state it.
+
+    Args:
+        qualifier: Appended to a verdict that more memory in use could overturn.
+    """
+    if device is None:
+        return "size of the device's memory not known"
+    if reserved <= device:
+        return ("fits" if SAFETY_MARGIN * reserved <= device else "fits with little to spare") + qualifier
+    return f"too tight{qualifier}" if in_use <= device else "does not fit"

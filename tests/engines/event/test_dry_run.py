@@ -12,10 +12,10 @@ from simdist.engines.dry_run import MetaOps
 from simdist.engines.event.shared_calls import SharedCalls
 from simdist.errors import DeadlockError
 from simdist.parallelism.job import Job
+from simdist.planner.core import RunEstimate, plan
 from simdist.program import Worker, together
 from simdist.program.offers import uniform
 from simdist.program.program import Program, Report
-from simdist.runs.estimate.core import RunEstimate, plan
 from simdist.scenario import Scenario
 from simdist.schedules.schedule import Schedule
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from simdist.launcher.protocol import ScriptSpec
 from simdist.launcher.shapes import namespaces
 from simdist.launcher.shapes.overlays import protect_files
-from simdist.runs.launch.files import guard_files
+from simdist.launcher.driver.files import guard_files
 
 USER, OTHER_GROUP, SET_DUMPABLE = 54321, 54322, 4
 WORK = "users/a:b, c\\d é"

@@ -14,8 +14,8 @@ from simdist.results.io.run_reader import read_run
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.reporting.headline import state_conclusion
 from simdist.results.reporting.html_report import _commands, build_report_data
-from simdist.runs.retime.comparison import build_comparison, note_partial_settings
 from simdist.runs.retime.required_bandwidth import tabulate_method_utilization
+from simdist.studies.comparison import build_comparison, note_partial_settings
 from tests.results.reporting.planned_runs import plan_run, retime_to_target
 
 RATES = (1e7, 1e9)

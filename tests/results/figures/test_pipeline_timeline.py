@@ -11,13 +11,13 @@ from matplotlib import pyplot
 import simdist
 from simdist.commands.plan_figure import memory_figure
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.results.compare.comparison import compare
 from simdist.results.figures.pipeline import plot_pipeline_timeline
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
 from simdist.results.io.pipeline_timeline import read_pipeline_timeline
 from simdist.results.reporting.experiment_summary import describe_experiment
 from simdist.results.summary_tables.runs import run_table
-from simdist.runs.estimate.core import plan
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario import Scenario

@@ -9,9 +9,9 @@ import pytest
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StreamOp
 from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.engines.dry_run import MetaDescriptors
-from simdist.runs.estimate.core import SimulatorCache, plan
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
-from simdist.runs.estimate.retiming import change_network, retime_step
+from simdist.planner.core import SimulatorCache, plan
+from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.planner.retiming import change_network, retime_step
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.core import open_recording, replay
 from simdist.scenario.timing_config import Conditions

@@ -15,8 +15,8 @@ from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.headline import state_conclusion
 from simdist.results.reporting.html_report import build_report_data
 from simdist.runs.retime import event_step_times, run_simulator
-from simdist.runs.retime.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
 from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.studies.comparison import MAX_REQUESTED_ALTERNATIVES, build_comparison
 from tests.results import conftest
 from tests.results.reporting.planned_runs import plan_run
 from tests.schedules.test_invariants import configure

@@ -6,7 +6,7 @@ import pytest
 
 import simdist
 from simdist.results.compare.loss_metrics import time_to_loss
-from simdist.runs.retime.comparison import build_comparison
+from simdist.studies.comparison import build_comparison
 from tests.schedules.test_invariants import DECODER, configure
 
 

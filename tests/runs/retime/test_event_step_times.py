@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from simdist.communication.event_log import EventLog
+from simdist.planner.core import plan
 from simdist.results.io.run_reader import find_runs
-from simdist.runs.estimate.core import plan
 from simdist.runs.retime import event_step_times
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.required_bandwidth import tabulate_utilization

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 
 from simdist.commands.cli import app
 from simdist.communication.descriptors import ComputeOp, StepOps
+from simdist.planner.core import plan
 from simdist.results.io.run_reader import find_runs
 from simdist.results.summary_tables.utilization import (
     SLOWDOWN_TARGETS,
@@ -25,7 +26,6 @@ from simdist.results.summary_tables.utilization import (
     UtilizationCurve,
     UtilizationTable,
 )
-from simdist.runs.estimate.core import plan
 from simdist.runs.retime.required_bandwidth import (
     BANDWIDTH_GRID,
     SEARCH_TOLERANCE,

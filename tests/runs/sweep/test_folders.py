@@ -214,7 +214,7 @@ def test_locked_sweep_folder_is_rejected(call: Call, swept: Path, tmp_path: Path
 @pytest.mark.slow
 def test_interrupted_multi_point_plan_resumes(call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from simdist.commands import plan_command
-    from simdist.runs.estimate import core
+    from simdist.planner import core
 
     made = []
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import simdist
+from simdist.planner.core import plan
 from simdist.runs.builders import build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario.loading import load_scenario
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ from torch.utils.data import TensorDataset
 
 import simdist
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.runs.builders import build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 
 pytestmark = pytest.mark.slow

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import simdist
+from simdist.planner.core import plan
 from simdist.runs.builders import build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.schedules import AsyncMesh
 from simdist.schedules.local.sparse_subsets import SparseSubsets
 from simdist.workloads.stages import run_layers

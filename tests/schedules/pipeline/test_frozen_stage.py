@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import simdist
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.schedules import schedules
 from tests.schedules.test_invariants import CASES, configure
 from tests.workloads.test_module_stages import WORKLOADS

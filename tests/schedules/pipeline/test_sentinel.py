@@ -9,7 +9,7 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules.pipeline.boundary_attacks import AttackKind, BoundaryAttack
 from simdist.schedules.pipeline.sentinel_verifier import Verifier, compute_thresholds, measure_distances

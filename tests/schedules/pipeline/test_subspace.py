@@ -5,7 +5,7 @@ import torch
 
 import simdist
 from simdist.errors import InputError
-from simdist.runs.estimate.core import plan
+from simdist.planner.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules.pipeline.subspace import SubspaceLink, SubspaceProgram
 

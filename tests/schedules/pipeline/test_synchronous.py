@@ -9,9 +9,9 @@ import torch
 from simdist.communication.descriptors import ComputeOp
 from simdist.errors import InputError
 from simdist.parallelism.pipeline.split import _balance
+from simdist.planner.core import plan
 from simdist.program.forward_segment import ForwardSegment
 from simdist.runs.builders import build_job, build_task
-from simdist.runs.estimate.core import plan
 from simdist.workloads import stages as stage_module
 from simdist.workloads.byte_gpt import ByteGPTTask
 from tests.schedules.pipeline.staged_runs import (

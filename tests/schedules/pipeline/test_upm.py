@@ -5,8 +5,8 @@ import torch
 
 import simdist
 from simdist.errors import InputError
+from simdist.planner.core import plan
 from simdist.runs.builders import build_task
-from simdist.runs.estimate.core import plan
 from simdist.scenario import Scenario
 from simdist.schedules.pipeline.upm_model import MorphedDecoder
 

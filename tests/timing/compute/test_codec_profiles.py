@@ -9,8 +9,8 @@ import pytest
 from simdist.codecs import codec_named
 from simdist.communication.descriptors import ComputeOp
 from simdist.errors import InputError
-from simdist.runs.estimate.core import plan
-from simdist.runs.estimate.model_scenarios import build_plan_scenarios
+from simdist.planner.core import plan
+from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.timing.compute.codec_profiles import load_codec_times
 
 MEASURED = "{topk: {encode: {1e3: 1s, 1e9: 1s}, decode: {1e3: 0.5s, 1e9: 0.5s}}, bf16: {encode: {1e3: 7s}}}"

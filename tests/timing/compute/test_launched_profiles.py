@@ -9,8 +9,8 @@ import pytest
 
 from simdist.communication.descriptors import ComputeOp, StepOps, StreamOp
 from simdist.errors import InputError
+from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.protocol import StepRecord
-from simdist.runs.launch.record import LaunchRecord
 from simdist.scenario.launch_settings import LaunchSettings, configure_launch
 from simdist.timing.compute.roofline import ComputeModel
 

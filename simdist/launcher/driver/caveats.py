@@ -1,0 +1,106 @@
+"""The parts of a launched step that may differ on a GPU: float32 matmuls, unfused attention and skipped kernels."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from simdist.compute_types import add_operators
+from simdist.errors import join_first
+from simdist.launcher.protocol import Caveat
+from simdist.results.steady_steps import SteadySteps
+from simdist.runs.retime.launch_shares import assess_caveats
+from simdist.runs.timing_builders import build_compute
+from simdist.scenario.timing_config import HasTimingConfig
+
+#: The headline names a kind of work above this share of the step or of the peak memory.
+_MAX_SILENT_SHARE = 0.1
+_MAX_LINES = 3
+_SUBJECTS = {
+    "float32": "float32 matmuls take",
+    "unfused_attention": "Unfused attention takes",
+    "skipped_kernels": "Skipped GPU kernels take",
+}
+_ADVICE = {
+    "float32": "float32 matmuls are timed without TF32, which the script has not allowed. If it runs them in another "
+    "dtype on your GPUs, it took a fallback here",
+    "unfused_attention": "the script's attention is unfused and stores all scores. If it has a fused kernel on your "
+    "GPUs, it took a fallback here",
+}
+
+
+def summarize_caveats(
+    ranks: Sequence[Sequence[tuple[Caveat, ...]]], summary: Mapping[str, Any], conditions: HasTimingConfig
+) -> dict[str, Any]:
+    """Return ``caveats`` of ``summary.json``, and its ``notes`` with advice on the large ones.
+
+    Each kind has the mean work in a steady step of the rank that has most of it.
+
+    Args:
+        ranks: For each rank, the caveats of each step.
+    """
+    if summary["status"] != "done" or "steady_steps" not in summary:
+        return {}
+    steady = SteadySteps(**summary["steady_steps"])
+    compute = build_compute(conditions)
+    largest: dict[str, float] = defaultdict(float)
+    entries = {}
+    for steps in dict.fromkeys(map(tuple, ranks)):
+        for kind, counts in _count_per_step(steps, steady).items():
+            seconds: dict[str, float] = defaultdict(float)
+            for caveat, count in counts.items():
+                seconds[caveat.line] += count * compute.roofline(caveat.op)
+            if (total := math.fsum(seconds.values())) >= largest[kind]:
+                largest[kind] = total
+                lines = sorted(filter(None, seconds), key=seconds.__getitem__, reverse=True)
+                entries[kind] = {"kind": kind, "lines": lines, "work": _sum_work(counts)}
+    caveats = assess_caveats({**summary, "caveats": entries.values()}, conditions)
+    advice = [_ADVICE[entry["kind"]] for entry in caveats if entry["kind"] in _ADVICE and _list_large_shares(entry)]
+    return {"caveats": caveats, "notes": [*summary["notes"], *advice]}
+
+
+def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
+    """Return the headline's sentences on the caveats that matter."""
+    sentences = []
+    for entry in summary.get("caveats", ()):
+        where = f" ({join_first(entry['lines'], _MAX_LINES)})" if entry["lines"] else ""
+        if entry["kind"] == "skipped_matmuls":  # their traffic says little about their share
+            sentences.append(f"The time omits the FLOPs of skipped GPU kernels that multiply matrices{where}.")
+        elif shares := _list_large_shares(entry):
+            sentences.append(f"{_SUBJECTS[entry['kind']]} {' and '.join(shares)}{where}.")
+    return sentences
+
+
+def _list_large_shares(entry: Mapping[str, Any]) -> list[str]:
+    wholes = {"step_share": "the step", "memory_share": "the peak memory"}
+    return [f"{entry[key]:.0%} of {whole}" for key, whole in wholes.items() if entry[key] > _MAX_SILENT_SHARE]
+
+
+def _count_per_step(steps: Sequence[tuple[Caveat, ...]], steady: SteadySteps) -> dict[str, dict[Caveat, float]]:
+    """Return how often each caveat occurs in a steady step, by kind."""
+    totals = Counter[Caveat]()
+    for step, caveats in enumerate(steps, 1):
+        totals.update(caveats * steady.weigh(step))
+    kinds: dict[str, dict[Caveat, float]] = defaultdict(dict)
+    for caveat, total in totals.items():
+        kinds[caveat.kind][caveat] = total / steady.length
+    return kinds
+
+
+def _sum_work(counts: Mapping[Caveat, float]) -> list[dict[str, Any]]:
+    """Return the totals for each dtype, from which a retimed run finds the share on its own device."""
+    work = []
+    for format in sorted({caveat.op.format for caveat in counts}):
+        ops = [(caveat.op, count) for caveat, count in counts.items() if caveat.op.format == format]
+        operators = add_operators(op.operators.scale(count) for op, count in ops if op.operators)
+        work.append(
+            {
+                "format": format,
+                "flops": math.fsum(count * op.flops for op, count in ops),
+                "memory_bytes": math.fsum(count * op.memory_bytes for op, count in ops),
+                "operators": operators.serialize() if operators else None,
+            }
+        )
+    return work

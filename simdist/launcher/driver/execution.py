@@ -1,0 +1,240 @@
+"""``simdist launch``: execution of a ``torch.distributed`` script into a run folder."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError, ProgramError, RunError
+from simdist.launcher.driver.files import AbandonedLaunchError, guard_files
+from simdist.launcher.driver.folder import LaunchFolder
+from simdist.launcher.driver.imported_losses import extend_launch, read_losses
+from simdist.launcher.driver.layout import review_nodes
+from simdist.launcher.driver.measured_speed import MeasuredLaunch
+from simdist.launcher.driver.record import LaunchRecord
+from simdist.launcher.driver.shapes import review_shapes, summarize_memory
+from simdist.launcher.host_process import run_on_local_host
+from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
+from simdist.launcher.torch_versions import check_torch_version
+from simdist.machine.signals import defer_signals, handle_signals
+from simdist.ray.address import reject_client_address
+from simdist.ray.embedded import preload_workers
+from simdist.runs.folder import create_run_folder
+from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.timing_builders import build_compute
+from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
+from simdist.scenario.overrides import override
+
+_SPAWNING_CALL = re.compile(rb"\b(spawn|start_processes|(?<!psutil\.)Process)\(|ddp_spawn")
+
+
+@handle_signals()
+def launch_script(
+    settings: LaunchSettings,
+    out: Path | None = None,
+    *,
+    ray_address: str | None = None,
+    stdout: int | None = None,
+    log: Callable[[str], None] = lambda note: None,
+    measured: MeasuredStep | None = None,
+) -> Path:
+    """Run a script on emulated ranks and return its run folder.
+
+    Args:
+        out: the folder to create. Defaults to ``runs/<name>``, with a numeric suffix if that exists.
+        ray_address: address of a running Ray cluster, for the ``ray`` engine.
+        stdout: the file descriptor for the script's standard output, or None for this process's.
+        log: called with remarks on the recording.
+        measured: the speed of a real step, to which the passes are scaled once the script has ended.
+
+    Raises:
+        InputError: if the script does not exist or the settings do not fit together. Nothing has run in that case.
+        RunError: if the script fails. The folder contains the steps that all ranks have finished.
+    """
+    check_torch_version()
+    with suppress(AbandonedLaunchError):
+        return _attempt_launch(settings, out, ray_address, stdout, log, measured)
+    log(f"the script {LATE_PARTIAL_BACKWARD}, so it starts again with launch.fast_forward=false")
+    return _attempt_launch(override(settings, {"launch.fast_forward": False}), out, ray_address, stdout, log, measured)
+
+
+def _attempt_launch(
+    settings: LaunchSettings,
+    out: Path | None,
+    ray_address: str | None,
+    stdout: int | None,
+    log: Callable[[str], None],
+    measured: MeasuredStep | None,
+) -> Path:
+    speed = MeasuredLaunch(settings, measured)
+    spec = build_spec(settings)
+    losses = read_losses(settings)
+    environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
+    record = LaunchRecord(settings, lambda row: recorder.step(row))
+    with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
+        folder = recorder.folder
+        file_notes: list[str] = []
+        try:
+            if spec.shapes_only:
+                spec = replace(spec, scratch=ranks.enter_context(guard_files(spec, folder, file_notes)))
+            messages = ranks.enter_context(_start_ranks(settings, spec, ray_address, stdout))
+        except BaseException:
+            roll_back()
+            raise
+        results = LaunchFolder(recorder, record, settings)
+        outcome = Outcome(None)
+        status = "failed"
+        try:
+            with ranks:
+                for message in messages:
+                    if isinstance(message, StepRecord):
+                        results.add(message)
+                        speed.add(message)
+                    elif isinstance(message, Outcome):
+                        outcome = message
+                    elif not isinstance(message, Spawned):
+                        results.save_if_due()
+                    elif message.workers != settings.workers:
+                        settings = _adopt_workers(settings, message.workers)
+                        results = LaunchFolder(recorder, LaunchRecord(settings, recorder.step), settings)
+                        recorder.begin(settings.to_yaml(), environment)
+                if LATE_PARTIAL_BACKWARD in (outcome.error or ""):
+                    roll_back()
+                    raise AbandonedLaunchError
+            if outcome.error is None:
+                results.record.finish(complete=True)
+                status = "done"
+                results = speed.rescale(results)
+                settings = results.settings
+        except KeyboardInterrupt:
+            status = "interrupted"
+        except (InputError, RunError) as error:
+            outcome = outcome._replace(error=str(error))
+        if status != "done":
+            results.record.finish(complete=False)
+        notes = [
+            *review_nodes(settings),
+            *speed.notes,
+            *outcome.notes,
+            *review_shapes(outcome.shapes),
+            *file_notes,
+            *(_review(results, outcome) if status == "done" else ()),
+        ]
+        entries: dict[str, Any] = {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes}
+        if outcome.shapes and status == "done":
+            entries["peak_memory"] = summarize_memory(outcome.shapes, settings.compute)
+        try:
+            with defer_signals():
+                summary = results.save(entries)
+        except RunError as error:  # must not hide the script's own failure
+            raise RunError("\n".join(filter(None, [outcome.error, str(error)]))) from error
+        if losses and status == "done":
+            summary = extend_launch(folder, settings, results.record.log, recorder.steps, summary, losses)
+    for note in summary["notes"]:
+        log(note)
+    kept = f"{len(recorder.steps)} steps are saved in {folder}"
+    if status == "interrupted":
+        if spec.shapes_only and not recorder.steps:
+            kept += "; --shapes-only saves them when the script ends, so shorten it with --max-steps"
+        raise KeyboardInterrupt(f"interrupted; {kept}")
+    if status == "failed":
+        raise ProgramError(f"{outcome.error}\n{kept}")
+    return folder
+
+
+def build_spec(settings: LaunchSettings) -> ScriptSpec:
+    """Return what the ranks need to know of the settings."""
+    compute = build_compute(settings)
+    script = settings.launch
+    rate = compute.rates.get(("training", ""), compute.flops_per_second)
+    return ScriptSpec(
+        **script.model_dump(exclude={"compute", "spawn", "tokens_per_step"}),
+        spawn=_mentions_spawning(script) if script.spawn is None else script.spawn,
+        workers=settings.workers,
+        seed=settings.seed,
+        device=settings.compute.device,
+        device_bytes=settings.compute.memory_bytes,
+        threads=settings.engine.threads or 1,
+        flops_per_second=rate if script.compute == "measured" else None,
+    )
+
+
+def _mentions_spawning(script: ScriptSettings) -> bool:
+    file = script.script.replace(".", "/") + ".py" if script.module else script.script
+    try:
+        return bool(_SPAWNING_CALL.search(Path(script.directory, file).read_bytes()))
+    except OSError:
+        return False
+
+
+def _adopt_workers(settings: LaunchSettings, workers: int) -> LaunchSettings:
+    """Return the settings for the ranks that a script has started. One worker stands for ``python train.py``."""
+    if settings.workers > 1:
+        raise InputError(
+            f"--workers: got {settings.workers}, but the script spawns {workers} ranks; expected --workers {workers}"
+        )
+    return override(settings, {"mesh.replicas": workers, "launch.spawn": True})
+
+
+def _start_ranks(
+    settings: LaunchSettings, spec: ScriptSpec, ray_address: str | None, stdout: int | None
+) -> AbstractContextManager[Iterator[HostMessage]]:
+    """Return a context in which the ranks run, and which provides their steps and finally the outcome."""
+    engine = settings.engine
+    if engine.name != "ray":
+        if ray_address is not None:
+            raise InputError(f"--ray-address: got an address with engine {engine.name!r}; expected --engine ray")
+        return closing(run_on_local_host(spec, stdout))
+    if ray_address is None:
+        preload_workers()
+    else:
+        reject_client_address(ray_address)
+    from simdist.launcher.driver.script_hosts import run_on_ray_hosts  # Imported lazily: it loads torch.
+
+    return run_on_ray_hosts(spec, engine, ray_address, stdout)
+
+
+def _hash_script(spec: ScriptSpec) -> str | None:
+    if spec.module:
+        return None
+    try:
+        return hashlib.sha256(Path(spec.directory, spec.script).read_bytes()).hexdigest()
+    except OSError as error:
+        raise InputError(f"got the script {spec.script!r} ({error.strerror}); expected a Python file") from None
+
+
+def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
+    """Return remarks on what the script did not report, and on codecs that had nothing to encode."""
+    record = results.record
+    rows = results.recorder.steps
+    settings = results.settings
+    notes = [
+        f"--wire {op}={codec} had no effect: {outcome.explain_unencoded(op)}"
+        for op, codec in settings.launch.wire.items()
+        if op not in outcome.encoded
+    ]
+    if not results.has_steps:
+        notes.append(
+            "no update of a torch.optim.Optimizer was seen, so the whole script is one step; call "
+            "simdist.log(end_step=True) at the end of each step"
+        )
+    elif len(rows) < 3:
+        notes.append("the step time includes the script's setup and teardown, because it has fewer than three steps")
+    if len(set(record.step_counts)) > 1:
+        notes.append(
+            f"ranks ran between {min(record.step_counts)} and {max(record.step_counts)} steps, so only the total time "
+            "is meaningful; call simdist.log(end_step=True) once per step on every rank"
+        )
+    if not settings.launch.shapes_only and all(row["train_loss"] is None for row in rows):
+        pattern = settings.launch.loss_pattern
+        notes.append(
+            "no loss was recorded; call simdist.log(loss=...) in the script, or pass --loss-pattern"
+            if pattern is None
+            else f"no loss was recorded, because no line of the output matches {pattern!r}"
+        )
+    return notes

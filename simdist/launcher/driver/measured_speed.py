@@ -1,0 +1,112 @@
+"""The calibration of a launch by a step of the same script that was timed on a fast cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.launcher.driver.folder import LaunchFolder
+from simdist.launcher.driver.record import LaunchRecord
+from simdist.launcher.protocol import StepRecord
+from simdist.runs.measured_step import Calibration, MeasuredStep, calibrate, check_scalable, describe_fast_cluster
+from simdist.runs.retime.launch_headline import summarize_steps
+from simdist.scenario.launch_settings import LaunchSettings
+from simdist.scenario.overrides import override
+from simdist.units import format_rate
+
+#: The key of ``--measured-on`` that gives the global batch, which a script does not declare.
+TOKENS_KEY = "launch.tokens_per_step"
+_TIMING_SECTIONS = ("network", "compute", "overlap")
+
+
+class MeasuredLaunch:
+    """Keeps the steps of a launch, and times them again at the measured speed. Without one, it does nothing.
+
+    Raises:
+        InputError: if the measurement cannot be compared with this launch.
+    """
+
+    def __init__(self, settings: LaunchSettings, measured: MeasuredStep | None) -> None:
+        if measured is not None:
+            _build_measured_setup(settings, measured)
+        self._measured = measured
+        self._steps: list[StepRecord] = []
+        self.notes: list[str] = []
+
+    def add(self, step: StepRecord) -> None:
+        """Take in one rank's step."""
+        if self._measured is not None:
+            self._steps.append(step)
+
+    def rescale(self, results: LaunchFolder) -> LaunchFolder:
+        """Return the results of a finished launch with the scaled times, or as they are if no scale fits."""
+        if self._measured is None:
+            return results
+        try:
+            calibration = _calibrate_steps(results.settings, self._measured, self._steps)
+        except InputError as error:
+            self.notes.append(f"the times are not scaled to your measurement. {error}")
+            return results
+        self.notes.append(calibration.describe())
+        settings = override(results.settings, {"compute.scale": calibration.scale})
+        recorder = results.recorder
+        wall_seconds = [row["wall_seconds"] for row in recorder.steps]
+        recorder.replace_rows([], [])
+        recorder.write_scenario(settings.to_yaml())
+        scaled = LaunchFolder(recorder, LaunchRecord(settings, recorder.step, results.record.started), settings)
+        for step in self._steps:
+            scaled.add(step)
+        scaled.record.finish(complete=True)
+        for row, seconds in zip(recorder.steps, wall_seconds, strict=True):
+            row["wall_seconds"] = seconds
+        return scaled
+
+
+def _build_measured_setup(settings: LaunchSettings, measured: MeasuredStep) -> LaunchSettings:
+    """Return the settings under which the script was timed: by default, servers with a fast link per GPU.
+
+    Raises:
+        InputError: if the measurement cannot be compared with this launch.
+    """
+    check_scalable(settings.compute)
+    if settings.launch.compute == "measured":
+        raise InputError("--measured: got it with launch.compute=measured; expected only one of them")
+    if measured.seconds is None and not _find_tokens(settings, measured):
+        raise InputError(
+            f"--measured: got a throughput, but not the script's global batch; expected --measured-on {TOKENS_KEY}=N, "
+            "or the seconds per step"
+        )
+    changes = {key: value for key, value in measured.settings.items() if key != TOKENS_KEY}
+    if others := [key for key in changes if key.partition(".")[0] not in _TIMING_SECTIONS]:
+        raise InputError(
+            f"--measured-on: got {others[0]}; expected network, compute or overlap settings. For other ranks or "
+            "arguments, launch those with --measured first, and pass the printed compute.scale to this launch"
+        )
+    cluster = describe_fast_cluster(settings, changes.get("compute.device"))
+    return override(override(settings, {"network": cluster}), changes)
+
+
+def _calibrate_steps(settings: LaunchSettings, measured: MeasuredStep, steps: Sequence[StepRecord]) -> Calibration:
+    """Return the scale of the passes at which the recorded ``steps`` take the measured time."""
+    setup = _build_measured_setup(settings, measured)
+
+    def simulate(scale: float) -> float:
+        rows: list[dict[str, Any]] = []
+        record = LaunchRecord(override(setup, {"compute.scale": scale}), rows.append)
+        for step in steps:
+            record.add(step)
+        record.finish(complete=True)
+        seconds: float = summarize_steps(rows, record.ledger)["step_seconds"]
+        return seconds
+
+    network = f"{setup.network.topology}, {format_rate(setup.network.bandwidth)}"
+    seconds = measured.to_seconds(_find_tokens(settings, measured), setup.workers)
+    return calibrate(simulate, seconds, f"{setup.workers}x{setup.compute.device} ({network})")
+
+
+def _find_tokens(settings: LaunchSettings, measured: MeasuredStep) -> float:
+    tokens = measured.settings.get(TOKENS_KEY, settings.launch.tokens_per_step or 0)
+    if type(tokens) not in (int, float) or tokens < 0:
+        raise InputError(f"{TOKENS_KEY}: got {tokens!r}; expected a positive number")
+    return float(tokens)

@@ -1,0 +1,182 @@
+"""The methods that ``simdist plan --compare`` ranks, each with the setting that trades its bytes for convergence."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from simdist.runs.batch_split import MAX_ACCUMULATE, count_micro_batches, reset_shares
+from simdist.scenario import Scenario
+
+#: The sections that define a method. A candidate resets them, and inherits all other settings.
+BASELINE: dict[str, Any] = {"optimizer": {"name": "adamw", "lr": 1e-3}, "schedule": "every_step", "compression": {}}
+#: Tokens per step of the large-batch baseline, at most.
+LARGE_BATCH = 2**22
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A method to compare.
+
+    Attributes:
+        settings: overrides of :data:`BASELINE`.
+        key: the setting that is adjusted to reach the target utilization; None if the method has none.
+        ranks: the values to try for ``key``, in order of increasing bytes. Empty if ``key`` is an interval: the number
+            of steps or micro-batches between synchronizations.
+        min_interval: the smallest interval, below which a transfer would overlap with the next.
+        across_replicas: whether the method applies only to a mesh with several replicas.
+        study: further overrides for the small model of a convergence study; None to leave the method out of it.
+        exact: whether the method makes the baseline's updates if it has the same global batch.
+        unsharded: further overrides that apply if the replicas have no shards, and if they make the step faster.
+    """
+
+    label: str
+    settings: Mapping[str, Any]
+    key: str | None
+    ranks: tuple[float, ...] = ()
+    min_interval: int = 1
+    across_replicas: bool = True
+    study: Mapping[str, Any] | None = field(default_factory=dict)
+    exact: bool = False
+    unsharded: Mapping[str, Any] = field(default_factory=dict)
+
+
+_RANKS = tuple(2**power for power in range(8))
+_RANK_FRACTIONS = tuple(2.0**-power for power in range(8, 0, -1))
+_POWERSGD = {"compression.replicas": {"name": "powersgd", "rank": 32, "matrices": "whole"}}
+_MUON = {"optimizer": {"name": "muon", "lr": 0.02}}
+# By default, unsharded replicas divide Muon's orthogonalization and exchange the results, also over a slow link.
+_REPEATED = {"optimizer.form": "gather"}
+# The README of microsoft/dion reports that rank 1/4 nearly matches full rank at 3B parameters. It only expects lower
+# ranks to work, from 10B.
+_ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 / 4}}
+# Starting points of the learning rate search, near the values that scenarios/low_communication_study.py tunes.
+_MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
+_MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
+_ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
+# The best recipe of docs/findings/recipes.md.
+_INT4 = "int4(bucket=64)"
+_FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
+_FOUR_BIT_ORTH_DION = Candidate(
+    "Orth-Dion, 4-bit",
+    {
+        "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4, "auxiliary": {"lr": 0.005}},
+        "compression.replicas": {"groups": {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}},
+    },
+    "optimizer.rank_fraction",
+    _RANK_FRACTIONS,
+    # The scaled study trains another model for fewer steps, which needs higher rates.
+    study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
+)
+# The winner of docs/findings/intervals.md.
+_TUNED_MULOCO = {
+    "optimizer": {"name": "muon", "lr": 0.01, "mu": 0.9, "scale": "spectral", "auxiliary": {"lr": 0.0025}},
+    "schedule": {
+        "name": "muloco",
+        "every": 12,
+        "outer": {"name": "sgd", "lr": 0.571, "momentum": 0.6, "nesterov": True},
+    },
+}
+
+CANDIDATES = (
+    Candidate("AdamW", {}, "accumulate", across_replicas=False, exact=True),
+    Candidate("Muon", _MUON, "accumulate", across_replicas=False, study=_MUON_STUDY, unsharded=_REPEATED),
+    Candidate(
+        "Orth-Dion",
+        _ORTH_DION,
+        "optimizer.rank_fraction",
+        _RANK_FRACTIONS,
+        across_replicas=False,
+        study=_ORTH_DION_STUDY,
+    ),
+    Candidate(
+        "Orth-Dion + PowerSGD",
+        {**_ORTH_DION, **_POWERSGD},
+        "optimizer.rank_fraction",
+        _RANK_FRACTIONS,
+        study={**_ORTH_DION_STUDY, "compression.replicas.rank": 4},
+    ),
+    Candidate("PowerSGD", _POWERSGD, "compression.replicas.rank", _RANKS, study={"compression.replicas.rank": 4}),
+    Candidate(
+        "DeMo",
+        {
+            "optimizer": {"name": "signum", "lr": 1e-3, "momentum": 0.0},
+            "compression.replicas": {"name": "demo", "k": 32},
+        },
+        "compression.replicas.k",
+        _RANKS,
+        study={"optimizer.lr": 0.004},
+    ),
+    Candidate("DiLoCo", {"schedule": {"name": "diloco", "every": 100}}, "schedule.every"),
+    Candidate(
+        "Streaming DiLoCo",
+        {"schedule": {"name": "streaming_diloco", "every": 100, "fragments": 4, "delay": 5}, "wire.outer": "fp4_e3m0"},
+        "schedule.every",
+        min_interval=4 * (5 + 1),
+    ),
+    Candidate("MuLoCo", {**_MUON, "schedule": {"name": "muloco", "every": 30}}, "schedule.every", study=_MUON_STUDY),
+    Candidate("SparseLoCo", {"schedule": {"name": "sparseloco", "every": 50}}, "schedule.every"),
+    _FOUR_BIT_ORTH_DION,
+    # A study tunes the row "MuLoCo" for its own model.
+    Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
+)
+#: A second label of the baseline when all methods send bf16, under which programs look it up.
+BF16_LABEL = "AdamW, bf16 gradients"
+_LARGE_BATCH_LABEL = "AdamW, large batch"
+_BF16_LARGE_BATCH_LABEL = "AdamW, bf16, large batch"
+_PIPELINE_LABEL = "AdamW, pipeline"
+#: All labels, in the order that gives each its line style. The baseline's variants come last.
+LABELS = (*(one.label for one in CANDIDATES), _LARGE_BATCH_LABEL, _BF16_LARGE_BATCH_LABEL, _PIPELINE_LABEL)
+
+
+def select_precision(scenario: Scenario, given: Collection[str]) -> dict[str, str]:
+    """Return the overrides with which all methods send bf16 in place of fp32, unless the keys ``given`` ask for that.
+
+    Halving the bytes is the first remedy for a slow link, so a method has to beat a baseline that uses it.
+    """
+    if scenario.codecs["grads"] != "fp32" or {"wire", "wire.grads", "precision.reduce_dtype"} & set(given):
+        return {}
+    kinds = [kind for kind in ("grads", "factors") if scenario.codecs[kind] == "fp32" and f"wire.{kind}" not in given]
+    return {f"wire.{kind}": "bf16" for kind in kinds}
+
+
+def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iterator[Candidate]:
+    """Yield the methods that apply to a scenario's mesh, the baseline first.
+
+    Args:
+        global_batch: the baseline's tokens per step, from which the large-batch baseline is derived; None omits it.
+    """
+    mesh = scenario.mesh
+    for candidate in CANDIDATES:
+        if mesh.replicas > 1 or not candidate.across_replicas:
+            yield _adapt_tables(candidate, scenario) if candidate is _FOUR_BIT_ORTH_DION else candidate
+    accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
+    if any(group.batch_share < 1 for group in scenario.compute.groups):
+        accumulate -= accumulate % scenario.accumulate  # the shares stay whole examples
+    if mesh.replicas > 1 and accumulate > scenario.accumulate:
+        label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
+        yield Candidate(label, {"accumulate": accumulate, "accumulate_sync": "last"}, None, study=None)
+    if mesh.replicas > 1 and mesh.stages == 1:
+        # One stage replaces each replica, and more micro-batches keep the global batch the same.
+        count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
+        stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
+        yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:
+    """Return the recipe with only the embedding's touched rows, if the model is known to have a separate head."""
+    if getattr(scenario.workload, "tied", True):
+        return candidate
+    groups = {"embedding": {"name": "touched_rows", "codec": _INT4}, "head": _FOUR_BIT_TABLE}
+    return replace(candidate, settings={**candidate.settings, "compression.replicas": {"groups": groups}})
+
+
+def list_bf16_baselines(candidates: Sequence[Candidate]) -> Iterator[Candidate]:
+    """Yield the bf16 variants of the baselines among ``candidates``, for a ranking in another precision."""
+    labels = {CANDIDATES[0].label: BF16_LABEL, _LARGE_BATCH_LABEL: _BF16_LARGE_BATCH_LABEL}
+    for candidate in candidates:
+        if label := labels.get(candidate.label):
+            settings = {**candidate.settings, "wire.grads": "bf16"}
+            yield replace(candidate, label=label, settings=settings, study=None, exact=False)

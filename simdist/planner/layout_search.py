@@ -1,0 +1,226 @@
+"""Search for the fastest layout of a replica's workers, at the same global batch.
+
+The search varies the tensor and expert sizes within a server, and on each such mesh the layouts of
+:mod:`simdist.planner.pass_layouts`. Replicas and stages stay, because they decide what crosses the slow links.
+
+The search skips layouts that compute and send more than one that fits, and stops at the first tensor or expert size, or
+larger micro-batch of a pipeline, without gain.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.planner.candidates import BASELINE
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
+from simdist.planner.memory import SAFETY_MARGIN
+from simdist.planner.memory_fit import (
+    MemoryFit,
+    MemoryProbe,
+    change_plan,
+    describe_fit,
+    fits_any_loss,
+    has_room,
+    plan_in_memory,
+    probe_memory,
+    rank_fit,
+    vary_passes,
+)
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.pass_layouts import list_all_layouts
+from simdist.planner.step_range import get_server_size
+from simdist.runs.batch_split import list_worker_speeds
+from simdist.runs.one_site import measure_site_speed, select_sites
+from simdist.scenario import Scenario
+from simdist.scenario.combinations import read_setting
+from simdist.scenario.overrides import override
+
+#: The search keeps these settings if the user has set them. The batch settings also define the global batch.
+_OPTIONAL_KEYS = ("mesh.sharding", "mesh.tensor", "mesh.experts", "activation_checkpointing", "accumulate_sync")
+#: A layout replaces a simpler one only if it is this much faster. Less is far within the error of a plan.
+MIN_GAIN = 1.02
+#: Searches for several methods return to the same meshes and layouts.
+SEARCH_CACHE_SIZE = 32
+
+
+class LayoutSearch:
+    """The search for the layouts of a model on a cluster, under any number of methods.
+
+    Args:
+        given: the dotted keys that the user has set, even if to their defaults.
+
+    Attributes:
+        fixed: the keys that the search leaves as they are in ``scenario``.
+    """
+
+    def __init__(self, scenario: Scenario, given: Collection[str], simulators: SimulatorCache) -> None:
+        self.fixed = tuple(key for key in _OPTIONAL_KEYS if key in given or _is_changed(scenario, key))
+        # The shares of unequal GPUs are whole examples of the batch per worker, which a tensor size would change.
+        self._has_shares = any(group.batch_share < 1 for group in scenario.compute.groups)
+        self._simulators = simulators
+        # A few percent of speed must not make a working layout depend on the guess that the loss is fused.
+        is_named = "compute.software" in given or _is_changed(scenario, "compute.software")
+        is_guessed = scenario.compute._fuses_loss and not is_named
+        self._any_loss = is_guessed and fits_any_loss(probe_memory(scenario, simulators), simulators)
+        self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
+
+    def plan_fastest(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
+        """Return the estimate in the fastest layout, and that layout. If none fits, return :func:`plan_in_memory`.
+
+        Raises:
+            InputError: if the scenario cannot be planned.
+        """
+        for fit in self._rank_once(scenario):
+            assert fit.plan is not None
+            return fit.plan, fit
+        return plan_in_memory(scenario, self._simulators)
+
+    def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
+        """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""
+        with suppress(InputError):  # a setting needs the other replicas, or the method does not support the layout
+            replica = _select_replica(scenario)
+            pending = list(self._rank_once(replica))
+            has_refitted = False
+            while pending:
+                settings = pending.pop(0).settings
+                changed = change_plan(scenario, settings)
+                # One step shows most shortfalls, at a fraction of the cost of a schedule's period.
+                is_screened = settings and not has_refitted and changed.steps > 1
+                probe = probe_memory(override(changed, {"steps": 1}) if is_screened else changed, self._simulators)
+                if is_screened and self._has_room(probe):
+                    probe = probe_memory(changed, self._simulators)
+                if self._has_room(probe) if settings else probe.memory.fits():
+                    estimate = plan(probe.scenario, self._simulators)
+                    return estimate, describe_fit(settings, estimate)
+                if not has_refitted:
+                    # The method keeps more state than AdamW, for which the smaller layouts of this mesh were not timed.
+                    has_refitted = True
+                    mesh = _describe_mesh(replica, probe.scenario.mesh.tensor, probe.scenario.mesh.experts)
+                    pending = sorted([*pending, *self._time_mesh(replica, mesh, math.inf, probe)], key=_rank_layout)
+        return self.plan_fastest(scenario)
+
+    def _has_room(self, probe: MemoryProbe) -> bool:
+        return has_room(probe.memory, SAFETY_MARGIN) and (not self._any_loss or fits_any_loss(probe, self._simulators))
+
+    def _rank_once(self, scenario: Scenario) -> list[MemoryFit]:
+        known = next((fits for other, fits in self._searched if other == scenario), None)
+        if known is None:
+            known = self._rank_layouts(scenario)
+            self._searched.append((scenario, known))
+        return known
+
+    def _rank_layouts(self, scenario: Scenario) -> list[MemoryFit]:
+        """Return the layouts that were timed, best first. All but the scenario's own have room to spare in memory."""
+        found = []
+        memory = probe_memory(scenario, self._simulators).memory
+        if memory.fits():
+            found.append(describe_fit({}, plan(scenario, self._simulators)))
+        if explain_fixed_layout(scenario, memory.known):
+            return found
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # these would concern settings that the user did not give
+            for tensor in self._list_tensor_sizes(scenario):
+                before = _find_least_seconds(found)
+                found += self._time_expert_sizes(scenario, tensor, before)
+                # Each further split adds blocking transfers, so after one without gain, only its memory could pay.
+                is_short_of_memory = all("activation_checkpointing" in fit.settings for fit in found)
+                if tensor > 1 and not is_short_of_memory and _find_least_seconds(found) * MIN_GAIN > before:
+                    break
+        return sorted(found, key=_rank_layout)
+
+    def _list_tensor_sizes(self, scenario: Scenario) -> list[int]:
+        if "mesh.tensor" in self.fixed or self._has_shares:
+            return [scenario.mesh.tensor]
+        return _list_divisors(math.gcd(scenario.mesh.shards, get_server_size(scenario)))
+
+    def _list_expert_sizes(self, scenario: Scenario, tensor: int) -> list[int]:
+        mesh = scenario.mesh
+        params = (param for unit in self._simulators.get_task(scenario).units for param in unit.params)
+        if "mesh.experts" in self.fixed or not any(len(param.shape) == 3 for param in params):  # stacked experts
+            return [mesh.experts]
+        in_server = math.gcd(mesh.shards * mesh.tensor, get_server_size(scenario))
+        return _list_divisors(max(1, in_server // tensor))
+
+    def _time_expert_sizes(self, scenario: Scenario, tensor: int, to_beat: float) -> list[MemoryFit]:
+        """Return the timed layouts with a tensor size, from the largest expert size down to one past the best.
+
+        With tensor parallelism, which already takes a part of the server, only the largest expert size is tried.
+        """
+        found: list[MemoryFit] = []
+        for experts in reversed(self._list_expert_sizes(scenario, tensor)):
+            mesh = _describe_mesh(scenario, tensor, experts)
+            before = _find_least_seconds(found)
+            with suppress(InputError):  # the model or method does not support this mesh
+                found += self._time_mesh(scenario, mesh, min(before, to_beat) / MIN_GAIN)
+                if tensor > 1 or (found and _find_least_seconds(found) == before):
+                    break
+        return found
+
+    def _time_mesh(
+        self, scenario: Scenario, mesh: dict[str, Any], limit: float, state: MemoryProbe | None = None
+    ) -> list[MemoryFit]:
+        """Return the timed layouts on a mesh that have room in memory, also for the ``state`` of another method."""
+        probe = probe_memory(override(scenario, {**mesh, "steps": 1}), self._simulators)
+        if state is not None:
+            probe = probe._replace(held=state.held, ops=state.ops)
+        layouts = list_all_layouts(probe.scenario, self.fixed)
+        fits = vary_passes(scenario, mesh, probe, layouts, self._simulators, limit, self._any_loss)
+        return [fit for fit in fits if fit.plan]
+
+
+def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | None:
+    """Return why other layouts of a scenario cannot be compared, or None if they can."""
+    if scenario.compute.profile is not None:
+        return "compute.profile holds the times of this one"
+    if scenario.compute.smallest.memory_bytes is None:
+        return "the device's memory is not known; set compute.memory"
+    return None if knows_activations else "the memory of the workload's activations is not known"
+
+
+def _select_replica(scenario: Scenario) -> Scenario:
+    """Return AdamW on the scenario's fastest replica, which has a full batch, with the memory of the smallest GPU."""
+    selection = {}
+    if scenario.mesh.replicas > 1:
+        size = scenario.workers // scenario.mesh.replicas
+        replicas = [list(range(first, first + size)) for first in range(0, scenario.workers, size)]
+        speeds = list_worker_speeds(scenario)
+        selection = select_sites(scenario, [max(replicas, key=lambda workers: measure_site_speed(workers, speeds))])
+        for group in selection.get("compute.groups", ()):
+            group["memory"] = scenario.compute.smallest.memory_bytes
+    return vary_scenario(scenario, {**selection, **BASELINE, "wire.outer": None})
+
+
+def _describe_mesh(scenario: Scenario, tensor: int, experts: int) -> dict[str, Any]:
+    """Return the overrides for these sizes, with the same workers and global batch."""
+    mesh = {}
+    if tensor != scenario.mesh.tensor:
+        mesh["mesh.shards"] = scenario.mesh.shards // tensor
+        mesh["mesh.tensor"] = tensor
+        mesh["accumulate"] = scenario.accumulate * tensor
+    if experts != scenario.mesh.experts:
+        mesh["mesh.experts"] = experts
+    return mesh
+
+
+def _list_divisors(number: int) -> list[int]:
+    return [size for size in range(1, number + 1) if number % size == 0]
+
+
+def _is_changed(scenario: Scenario, key: str) -> bool:
+    value, default = read_setting(scenario, key)
+    return bool(value != default)
+
+
+def _find_least_seconds(fits: list[MemoryFit]) -> float:
+    return min((fit.plan.step_seconds for fit in fits if fit.plan), default=math.inf)
+
+
+def _rank_layout(fit: MemoryFit) -> float:
+    """Return the time per token, with a penalty for any change, and a second one for tensor parallelism."""
+    _, days = rank_fit(fit)
+    return days * MIN_GAIN ** (bool(fit.settings) + ("mesh.tensor" in fit.settings))

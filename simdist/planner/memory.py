@@ -1,0 +1,363 @@
+"""Estimate of one worker's peak memory, and whether it fits on the device.
+
+Memory that persists between steps is measured from the program's state on meta tensors (:meth:`Program.held`).
+Transient memory within a step is modeled by :class:`simdist.parallelism.memory_model.MemoryTracker`. A GPU's caching
+allocator *reserves* more than is in use, because each stream has its own pool. FSDP2 runs all-gather and reduce-scatter
+on separate streams, so their buffers add to the peak of the forward and backward passes.
+
+The *compute dtype* is ``precision.param_dtype``. If that is unset, it is the dtype in which parameters are gathered
+(``wire.params``), as in FSDP2 mixed precision. If ``wire.params`` is not a plain cast, it is the run's ``dtype``.
+
+Allocator fragmentation, kernel workspaces, and memory used by NCCL and the driver are not counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from math import prod
+from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+
+import torch
+
+from simdist.codecs import Cast, codec_named
+from simdist.communication.descriptors import CollectiveOp, StepOps
+from simdist.compute_types import Checkpointing
+from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
+from simdist.runs.replay.repeated_waves import count_waves
+from simdist.scenario import torch_dtype
+from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
+from simdist.timing.compute.device_specs import judge_memory
+from simdist.timing.compute.roofline import OPTIMIZER
+from simdist.workloads.fused_kernel_memory import fusing_loss
+from simdist.workloads.workload import Footprint
+
+if TYPE_CHECKING:
+    from simdist.compute_types import Checkpointing
+    from simdist.parallelism import Layout
+    from simdist.parallelism.memory_model import MemorySnapshot
+    from simdist.scenario import Scenario
+    from simdist.schedules import Job
+    from simdist.workloads.workload import Footprint
+
+
+#: A model's :meth:`Task.footprints`, possibly cached.
+FootprintFn: TypeAlias = "Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]"
+
+#: Display labels for the components of peak memory.
+PEAK_COMPONENT_LABELS = {
+    "parameters": "gathered parameters",
+    "buffers": "all-gather buffers",
+    "unreduced": "gradients and buffers",
+    "reduced": "reduced gradients",
+    "activations": "activations",
+    "working": "working tensors",
+}
+CHECKPOINTING_MODES: tuple[Checkpointing, ...] = get_args(Checkpointing)
+
+
+class SnapshotsByMode(Mapping[Checkpointing, Sequence[MemorySnapshot]]):
+    """The memory snapshots of a step under each checkpointing mode, which are computed when they are first read.
+
+    Args:
+        measure: returns the model's footprints under a mode, or None if it does not support the mode.
+        track: returns the snapshots, given the footprints and whether to leave out repeated micro-batches.
+        chosen: the run's own mode, which is always present.
+    """
+
+    def __init__(
+        self,
+        measure: Callable[[Checkpointing], Sequence[Footprint] | None],
+        track: Callable[[Sequence[Footprint] | None, bool], Sequence[MemorySnapshot]],
+        chosen: Checkpointing,
+    ) -> None:
+        self._measure = measure
+        self._track = track
+        self._chosen = chosen
+        self._known: dict[tuple[Checkpointing, bool], Sequence[MemorySnapshot]] = {}
+
+    def list_snapshots(self, mode: Checkpointing, skips_repeats: bool) -> Sequence[MemorySnapshot]:
+        """Return a mode's snapshots. Those that ``skips_repeats`` leaves out raise no peak."""
+        if mode not in self:
+            raise KeyError(mode)
+        if (mode, skips_repeats) not in self._known:
+            self._known[mode, skips_repeats] = self._track(self._measure(mode), skips_repeats)
+        return self._known[mode, skips_repeats]
+
+    def __getitem__(self, mode: Checkpointing) -> Sequence[MemorySnapshot]:
+        return self.list_snapshots(mode, skips_repeats=False)
+
+    def __contains__(self, mode: Any) -> bool:
+        return mode == self._chosen or (mode in CHECKPOINTING_MODES and self._measure(mode) is not None)
+
+    def __iter__(self) -> Iterator[Checkpointing]:
+        return filter(self.__contains__, CHECKPOINTING_MODES)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+@dataclass(frozen=True)
+class PeakMemory:
+    """Memory estimate for one worker, in bytes.
+
+    Attributes:
+        held: bytes that persist between steps, by category.
+        moments: memory snapshots over one step, for each activation checkpointing mode that the model supports.
+        chosen: the activation checkpointing mode of the run.
+        device: the device's capacity, or None if unknown.
+        known: whether the workload reports its activation sizes. If not, activations count as zero.
+    """
+
+    held: Mapping[str, float]
+    moments: Mapping[Checkpointing, Sequence[MemorySnapshot]]
+    chosen: Checkpointing
+    device: float | None
+    known: bool = True
+
+    def peak(self, way: Checkpointing | None = None) -> MemorySnapshot:
+        """Return the snapshot with the highest memory use in a step."""
+        return max(self._list_distinct(way), key=lambda moment: moment.total)
+
+    def in_use(self, way: Checkpointing | None = None) -> float:
+        """Return the bytes allocated at the peak."""
+        return sum(self.held.values()) + self.peak(way).total
+
+    def reserved(self, way: Checkpointing | None = None) -> float:
+        """Return the bytes reserved by the caching allocator, summing the peak of each stream's pool."""
+        pools = zip(*(moment.pools for moment in self._list_distinct(way)), strict=True)
+        return sum(self.held.values()) + sum(float(max(pool)) for pool in pools)
+
+    def _list_distinct(self, way: Checkpointing | None) -> Sequence[MemorySnapshot]:
+        if isinstance(self.moments, SnapshotsByMode):
+            return self.moments.list_snapshots(way or self.chosen, skips_repeats=True)
+        return self.moments[way or self.chosen]
+
+    def fits(self, way: Checkpointing | None = None) -> bool:
+        """Return whether the reserved memory is within the device's, or the device's is unknown."""
+        return not self.device or self.reserved(way) <= self.device
+
+    @property
+    def verdict(self) -> str:
+        """A short statement of whether the run fits on the device, and which activation checkpointing it needs."""
+        if self.device is not None and self.known and self.reserved() > self.device:
+            for way in CHECKPOINTING_MODES[CHECKPOINTING_MODES.index(self.chosen) + 1 :]:
+                if way in self.moments and SAFETY_MARGIN * self.reserved(way) <= self.device:
+                    return f"fits with activation_checkpointing: {way}"
+        qualifier = "" if self.known else " without activations, which are not known"
+        return judge_memory(self.in_use(), self.reserved(), self.device, qualifier)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the components, totals and verdict for ``plan.json``."""
+        peak = self.peak()
+        moments = {way: self._list_distinct(way) for way in self.moments}
+        return {
+            **summarize_memory(sum(self.held.values()), moments, self.known),
+            **{f"{kind}_bytes": size for kind, size in self.held.items()},
+            "peak": {"in": peak.what, "of": peak.unit, **{f"{kind}_bytes": size for kind, size in peak.parts.items()}},
+            "activations_known": self.known,
+            "in_use_bytes": {way: self.in_use(way) for way in self.moments},
+            "reserved_bytes": {way: self.reserved(way) for way in self.moments},
+            "device_bytes": self.device,
+            "verdict": self.verdict,
+        }
+
+
+def estimate_job_memory(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> tuple[int, PeakMemory]:
+    """Return :func:`estimate_stage_memory` for a pipeline, and otherwise 0 and the largest worker's estimate."""
+    if job.stages:
+        return estimate_stage_memory(scenario, measure, job, held, ops)
+    return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+
+
+def estimate_unfused_loss_bytes(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> float | None:
+    """Return the reserved bytes with PyTorch's own cross-entropy, or None if the scenario already assumes it."""
+    if not scenario.compute._fuses_loss:
+        return None
+    eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
+    return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
+
+
+def estimate_memory(
+    scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
+) -> PeakMemory:
+    """Estimate the peak memory of one worker.
+
+    Args:
+        layout: the sharding of the task's parameters.
+        held: bytes that persist between steps, by category.
+        ops: the operation descriptors of each step.
+    """
+    working = resolve_compute_dtype(scenario)
+    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    footprints = cache(partial(_measure_for, scenario, measure, working))
+    chosen = scenario.activation_checkpointing
+    ahead = scenario.overlap.gathered_ahead
+    reduces_last = scenario._accumulate_sync == "last"
+    update = _peak_optimizer_bytes(ops)
+
+    def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
+        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update)
+        return tracker.snapshots(skips_repeats)
+
+    moments = SnapshotsByMode(footprints, track, chosen)
+    known = footprints(chosen) is not None
+    return PeakMemory(dict(held), moments, chosen, scenario.compute.smallest.memory_bytes, known)
+
+
+def estimate_stage_memory(
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
+) -> tuple[int, PeakMemory]:
+    """Return the pipeline stage whose workers fill the most of their memory, and its estimate.
+
+    Args:
+        held: bytes that persist between steps, by worker and category.
+    """
+    working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
+    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
+    footprints = cache(partial(_measure_for, scenario, measure, working))
+    ahead = scenario.overlap.gathered_ahead
+
+    def track(stage: Job, own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
+        return track_stage_memory(stage, own, widths, ahead, update)  # which tracks only two micro-batches
+
+    estimates, groups = [], scenario.compute.list_worker_groups()
+    for index, first in enumerate(mesh.group("stages", 0)):
+        moments = SnapshotsByMode(footprints, partial(track, job.restrict_to_stage(index)), chosen)
+        workers = mesh.group("stage_workers", first)
+        most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
+        own = tuple(groups[worker] for worker in workers) if groups else ()
+        device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
+        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints(chosen))))
+    return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
+
+
+def _measure_for(
+    scenario: Scenario, measure: FootprintFn, dtype: torch.dtype, mode: Checkpointing
+) -> Sequence[Footprint] | None:
+    """Return the footprints with the loss of the scenario's ``compute.software``."""
+    with fusing_loss(scenario.compute._fuses_loss):
+        return measure(dtype, mode)
+
+
+def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:
+    """Return the dtype of the forward and backward passes.
+
+    This is ``precision.param_dtype`` if set, else the dtype that ``wire.params`` casts to, else the run's dtype.
+    """
+    if scenario.precision.param_dtype is not None:
+        return torch_dtype(scenario.precision.param_dtype)
+    return _wire_dtype(scenario, "params")
+
+
+def resolve_reduce_dtype(scenario: Scenario) -> torch.dtype:
+    """Return the dtype in which gradients are reduced."""
+    if scenario.precision.reduce_dtype is not None:
+        return torch_dtype(scenario.precision.reduce_dtype)
+    return _wire_dtype(scenario, "grads")
+
+
+def _wire_dtype(scenario: Scenario, role: str) -> torch.dtype:
+    """Return the dtype in which tensors of ``role`` (such as "params") are sent; the run's dtype if not a cast."""
+    codec = codec_named(scenario.codecs[role])
+    return codec.dtype if isinstance(codec, Cast) else scenario.torch_dtype
+
+
+def _peak_optimizer_bytes(ops: Sequence[StepOps]) -> float:
+    """Return the most bytes that the optimizer sends in one batch of collectives issued together."""
+    return max(
+        (
+            sum(float(op.payload_bytes) for op in wave if isinstance(op, CollectiveOp) and op.purpose == OPTIMIZER)
+            for wave, _ in count_waves(ops)
+        ),
+        default=0.0,
+    )
+
+
+def summarize_memory(
+    held: float, moments: Mapping[Checkpointing, Sequence[MemorySnapshot]], known: bool
+) -> dict[str, float | None]:
+    """Return one worker's peak bytes, in total and by category. The categories peak at different points of a step.
+
+    Args:
+        held: bytes kept between steps.
+        moments: memory snapshots over a step, under each activation checkpointing mode that the model supports.
+        known: whether the workload reports its activations.
+    """
+    plain = moments.get("none", next(iter(moments.values())))
+    checkpointed = moments.get("full", plain)
+    sharded = any(moment.buffers or moment.reduced for moment in plain)  # DDP reduces its gradients in place
+    return {
+        "gradients_bytes": max(moment.reduced if sharded else moment.unreduced for moment in plain),
+        "unsharded_bytes": max(moment.parameters + moment.unreduced for moment in plain) if sharded else 0.0,
+        "activations_bytes": _measure_activations(plain) if known else None,
+        "checkpointed_activations_bytes": _measure_activations(checkpointed) if known else None,
+        "total_bytes": held + max(moment.total for moment in plain),
+        "total_with_checkpointing_bytes": held + max(moment.total for moment in checkpointed),
+    }
+
+
+def _measure_activations(moments: Sequence[MemorySnapshot]) -> float:
+    return max((moment.activations + moment.working for moment in moments if moment.what != "optimizer"), default=0.0)
+
+
+def track_stage_memory(
+    job: Job, footprints: Sequence[Footprint] | None, widths: ElementSizes, ahead: int, update: float
+) -> list[MemorySnapshot]:
+    """Return a stage's memory through its first two micro-batches and its update.
+
+    A stage with n micro-batches in flight holds the saved activations of n - 1 others while it runs one.
+
+    Args:
+        job: The job of the stage.
+        footprints: The activation memory of each forward segment of the whole model.
+        ahead, update: See :class:`MemoryTracker`.
+    """
+    stage = job.stage
+    layout = job.layout()
+    assert stage is not None
+    own = None if footprints is None else [_merge(footprints[part.start : part.stop]) for part in stage.segments]
+    # A pipeline does not keep the model's output.
+    own = own and [one._replace(kept=one.kept - one.held, held=0.0) for one in own]
+    saved = sum(one.kept for one in own or ())
+    # Without further micro-batches, as under GPipe, each backward pass frees one for good.
+    others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
+    borrowed = float(sum(prod(param.shape) for param in stage.borrowed))
+    stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params
+    gathered = sum(piece.size * piece._count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
+    snapshots = MemoryTracker(
+        layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update
+    ).snapshots()
+    return [
+        moment._replace(
+            parameters=(gathered if stays else moment.parameters) + borrowed * widths.working,
+            unreduced=moment.unreduced + borrowed * widths.reduced,
+            activations=moment.activations + others[moment.micro] * saved,
+        )
+        if moment.what in ("forward", "backward")
+        else moment
+        for moment in snapshots
+    ]
+
+
+def _merge(footprints: Sequence[Footprint]) -> Footprint:
+    """Return the footprint of consecutive segments that run as one."""
+    merged, *rest = footprints
+    for later in rest:
+        merged = Footprint(
+            max(merged.forward, merged.kept + later.forward),
+            merged.kept + later.kept,
+            merged.held + later.held,
+            max(merged.backward - later.kept, later.backward),
+            merged.gradients + later.gradients,
+        )
+    return merged

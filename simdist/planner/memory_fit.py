@@ -1,0 +1,249 @@
+"""Search for a layout that fits in memory at the same global batch.
+
+Smaller micro-batches and activation checkpointing come first. They leave a worker's state unchanged, so their memory
+is estimated without another dry run. If they do not suffice, replicas are merged into more shards or more stages.
+Only the layouts that fit are timed.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from simdist.communication.descriptors import StepOps
+from simdist.compute_types import Checkpointing
+from simdist.errors import InputError
+from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, plan
+from simdist.planner.memory import SAFETY_MARGIN, PeakMemory, estimate_job_memory
+from simdist.planner.model_scenarios import count_plan_steps
+from simdist.planner.pass_layouts import (
+    PassLayout,
+    bound_blocked_seconds,
+    bound_step_seconds,
+    get_pass_layout,
+    list_smaller_layouts,
+)
+from simdist.runs.batch_split import keep_global_batch
+from simdist.runs.one_site import list_sites
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.schedules import Job
+
+#: Stages are tried only up to this many workers, because a pipeline's plan simulates each of them.
+MAX_PIPELINE_WORKERS = 64
+
+
+class MemoryFit(NamedTuple):
+    """The fastest layout found that fits, or else the one that comes closest.
+
+    Attributes:
+        settings: the layout's overrides; empty if the scenario fits as it is.
+        plan: its estimate; None if it does not fit.
+        needed, available: bytes per worker that the layout reserves, and that its device has.
+    """
+
+    settings: dict[str, Any]
+    plan: RunEstimate | None
+    needed: float
+    available: float | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the layout as plain data."""
+        return {
+            "fits": self.plan is not None,
+            "settings": self.settings,
+            "memory_bytes": self.needed,
+            "device_bytes": self.available,
+            "step_seconds": self.plan and self.plan.step_seconds,
+        }
+
+
+class MemoryProbe(NamedTuple):
+    """What the search needs of a layout's dry run."""
+
+    scenario: Scenario
+    memory: PeakMemory
+    held: Sequence[Mapping[str, float]]
+    ops: Sequence[StepOps]
+
+
+def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
+    """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
+    if estimate.memory.fits():
+        return describe_fit({}, estimate)
+    return _search_layouts(MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate.ops), simulators)
+
+
+def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunEstimate, MemoryFit]:
+    """Return the estimate in the layout of :func:`fit_memory`, or as configured if none fits, and that search's result.
+
+    Raises:
+        InputError: if the scenario cannot be planned.
+    """
+    probe = probe_memory(scenario, simulators)
+    if probe.memory.fits():
+        estimate = plan(scenario, simulators)
+        return estimate, describe_fit({}, estimate)
+    fit = _search_layouts(probe, simulators)
+    return fit.plan or plan(scenario, simulators), fit
+
+
+def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit:
+    scenario = probe.scenario
+    mesh = scenario.mesh
+    # With one replica, a method that acts between replicas would no longer be that method.
+    merges_all = scenario.schedule.averages_exactly and scenario.compression.replicas is None
+    factors = [n for n in range(2, mesh.replicas + merges_all) if mesh.replicas % n == 0]
+    # Merging n replicas divides their state by at most n. The largest is always tried, to report what is missing.
+    state = sum(probe.memory.held.values())
+    factors = [n for n in factors if state / n < (probe.memory.device or 0.0) or n == factors[-1]]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # these would concern settings that the user did not give
+        found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
+        found += vary_passes(scenario, {}, probe, list_smaller_layouts(scenario), simulators)
+        for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
+            if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
+                found += _merge_replicas(scenario, axis, factors, simulators)
+    return min(found, key=rank_fit)
+
+
+def rank_fit(fit: MemoryFit) -> tuple[bool, float]:
+    """Return a sort key: layouts that fit by their time per token, then the others by their excess."""
+    return (False, fit.plan.count_days(1)) if fit.plan else (True, fit.needed / (fit.available or 1.0))
+
+
+def describe_fit(settings: dict[str, Any], estimate: RunEstimate) -> MemoryFit:
+    """Return the result for an estimate in the layout that ``settings`` give."""
+    memory = estimate.memory
+    return MemoryFit(settings, estimate if memory.fits() else None, memory.reserved(), memory.device)
+
+
+def _adds_no_slow_transfers(changed: Scenario, scenario: Scenario) -> bool:
+    size = changed.workers // changed.mesh.replicas
+    return changed.mesh == scenario.mesh or not any(len(site) % size for site in list_sites(changed))
+
+
+def _merge_replicas(scenario: Scenario, axis: str, factors: list[int], simulators: SimulatorCache) -> list[MemoryFit]:
+    """Return the layouts that enlarge a mesh axis by each of ``factors``, up to the first that fits."""
+    mesh = scenario.mesh
+    found = list[MemoryFit]()
+    for factor in factors:
+        sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
+        with suppress(InputError):  # the model or method does not support this mesh
+            settings = keep_global_batch(scenario, sizes)
+            probe = probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
+            found += vary_passes(scenario, settings, probe, list_smaller_layouts(probe.scenario), simulators)
+        if any(fit.plan for fit in found):
+            break
+    return found
+
+
+def probe_memory(scenario: Scenario, simulators: SimulatorCache) -> MemoryProbe:
+    """Record a scenario and estimate its memory, without timing it."""
+    task = simulators.get_task(scenario)
+    job, (recording, held, _) = simulators.record(scenario, task)
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, recording.busiest_ops)
+    return MemoryProbe(scenario, memory, held, recording.busiest_ops)
+
+
+def vary_passes(
+    scenario: Scenario,
+    mesh: dict[str, Any],
+    probe: MemoryProbe,
+    layouts: Iterable[PassLayout],
+    simulators: SimulatorCache,
+    limit: float | None = None,
+    any_loss: bool = False,
+) -> Iterator[MemoryFit]:
+    """Yield ``layouts`` on the mesh of ``probe``, except those that cannot be faster than an earlier one that fits.
+
+    Args:
+        mesh: the overrides of ``scenario`` that ``probe`` has.
+        limit: the step time to beat, in a search for speed. Only layouts with room to spare then count as fitting.
+        any_loss: whether a layout must also fit if its loss is not fused.
+    """
+    margin = 1.0 if limit is None else SAFETY_MARGIN
+    is_pipeline = scenario.mesh.stages > 1 and limit is not None
+    estimate_memory = cache(partial(_estimate_memory, probe, simulators))
+    fitting: list[PassLayout] = []
+    too_slow: list[PassLayout] = []
+    blocked = 0.0 if limit is None else bound_blocked_seconds(probe.scenario, probe.ops, simulators.get(probe.scenario))
+    least = math.inf
+    max_batch = math.inf
+    for layout in layouts:
+        rivals = [*too_slow, *(one for one in fitting if one.sends_no_more(layout))]
+        mode = layout.checkpointing
+        if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
+            continue
+        if layout.batch > max_batch or (limit is not None and _has_too_many_activations(probe, layout)):
+            continue
+        with suppress(InputError):  # the workload or method does not support this layout
+            changed, job, memory = estimate_memory(layout._replace(checkpointing=scenario.activation_checkpointing))
+            settings = {**mesh, **layout.describe(probe.scenario)}
+            fits_unfused = partial(_fits_unfused_loss, probe._replace(scenario=changed), job, simulators, mode)
+            if limit is not None and blocked + bound_step_seconds(changed, job, mode) >= limit:
+                too_slow.append(layout)
+            elif not has_room(memory, margin, mode) or (any_loss and not fits_unfused()):
+                yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
+            else:
+                fit = describe_fit(settings, plan(change_plan(scenario, settings), simulators))
+                yield fit
+                if fit.plan:
+                    fitting.append(layout)
+                    limit = limit and min(limit, fit.plan.step_seconds)
+                    # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.
+                    if is_pipeline and fit.plan.step_seconds > least and layout.batch > fitting[-2].batch:
+                        max_batch = fitting[-2].batch
+                    least = min(least, fit.plan.step_seconds)
+
+
+def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = None) -> bool:
+    """Return whether the device has ``margin`` times the reserved memory, or its size is unknown."""
+    return not memory.device or margin * memory.reserved(mode) <= memory.device
+
+
+def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache) -> bool:
+    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy."""
+    job, _ = simulators.record(probe.scenario, simulators.get_task(probe.scenario))
+    return _fits_unfused_loss(probe, job, simulators, probe.scenario.activation_checkpointing)
+
+
+def _fits_unfused_loss(probe: MemoryProbe, job: Job, simulators: SimulatorCache, mode: Checkpointing) -> bool:
+    compute = probe.scenario.compute.model_copy(update={"software": "eager"})
+    eager = probe.scenario.model_copy(update={"compute": compute, "activation_checkpointing": mode})
+    measure = simulators.get_footprints(simulators.get_task(probe.scenario))
+    _, memory = estimate_job_memory(eager, measure, job, probe.held, probe.ops)
+    return memory.fits()
+
+
+def _has_too_many_activations(probe: MemoryProbe, layout: PassLayout) -> bool:
+    """Return whether a micro-batch is too large by its saved activations alone, which spares building its model."""
+    memory = probe.memory
+    ratio = layout.batch / get_pass_layout(probe.scenario).batch / probe.scenario.mesh.stages
+    saved = ratio * memory.peak(layout.checkpointing).activations
+    return SAFETY_MARGIN * (sum(memory.held.values()) + saved) > (memory.device or math.inf)
+
+
+def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:
+    """Apply overrides to a planned scenario. Its steps change only if its period does."""
+    changed = override(scenario, settings)
+    period = count_plan_steps(changed)
+    return changed if period == count_plan_steps(scenario) else override(changed, {"steps": period})
+
+
+def _estimate_memory(
+    probe: MemoryProbe, simulators: SimulatorCache, layout: PassLayout
+) -> tuple[Scenario, Job, PeakMemory]:
+    """Return the scenario of ``probe`` in another layout, with its job and memory, without another dry run."""
+    scenario = override(probe.scenario, layout.describe(probe.scenario))
+    task = simulators.get_task(scenario)
+    examples = simulators.get_task(probe.scenario).counted[0] * probe.scenario.accumulate
+    if task.counted[0] * scenario.accumulate != examples:
+        raise InputError(f"workload.batch: got {layout.batch}, which the inputs ignore; expected the model's own batch")
+    job = build_planned_job(scenario, task, network_built=True)
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, probe.held, probe.ops)
+    return scenario, job, memory

@@ -1,0 +1,96 @@
+"""The methods of a scenario on another model, for ``simdist plan SCENARIO --model NAME``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from simdist.errors import InputError
+from simdist.machine.terminal import print_notice
+from simdist.planner.model_argument import DEFAULT_SCENARIO, is_bare_model, resolve_sweep
+from simdist.planner.model_scenarios import build_plan_scenarios, select_schedule
+from simdist.runs.sites import SiteLayout
+from simdist.scenario import Scenario, Sweep
+from simdist.scenario.overrides import override
+from simdist.workloads import Workload, workloads
+
+T = TypeVar("T")
+
+
+def build_plan_points(
+    source: str | Scenario | Sweep, fixed: Mapping[str, Any], varied: Mapping[str, list[Any]], layout: SiteLayout | None
+) -> dict[str, Scenario]:
+    """Like :func:`build_plan_scenarios`, but ``fixed["workload"]`` may also be any model that a plan accepts.
+
+    That model replaces the scenario's, with its own batch and context. A scenario on the device ``cpu-core`` is a toy,
+    so it also gets the GPUs of a bare model's plan. A notice lists these changes.
+
+    Raises:
+        InputError: if a model is unknown, or a combination is not a valid scenario.
+    """
+    model = fixed.get("workload")
+    if not isinstance(model, str) or _names_workload(model):
+        return build_plan_scenarios(source, fixed, varied, layout)
+    if is_bare_model(source):
+        raise InputError(f"--model: got {model!r} for the model {source!r}; expected a scenario file before --model")
+    fixed = {key: value for key, value in fixed.items() if key != "workload"}
+    sweep = resolve_sweep(source)
+    target = resolve_sweep(model).base
+    changes = {"name": target.name, "losses": None}
+    keys = {*sweep.fixed, *sweep.over, *(key for method in sweep.methods.values() for key in method)}
+    is_toy = sweep.base.compute.device == "cpu-core"
+    if is_toy:
+        changes |= {key: DEFAULT_SCENARIO[key] for key in (("compute", "network") if layout else ("compute",))}
+    replaced = Sweep(
+        base=override(sweep.base.model_copy(update={"workload": target.workload}), changes),
+        methods={label: _drop_model_keys(method) for label, method in sweep.methods.items()},
+        over=_drop_model_keys(sweep.over),
+        fixed=_drop_model_keys(sweep.fixed),
+    )
+    points = build_plan_scenarios(replaced, fixed, varied, layout)
+    if is_toy:
+        points = {name: _add_gpu_defaults(point, {*keys, *fixed, *varied}) for name, point in points.items()}
+    lines = [f"{target.name} replaces the scenario's workload, with its own batch and context."]
+    if dropped := sorted(filter(_describes_model, keys)):
+        lines.append(f"The file's {', '.join(dropped)} is left out.")
+    if is_toy:
+        lines.append("The device, precision and overlap of a preset's plan replace those of cpu-core.")
+    if not layout:
+        lines.append("The mesh and network are the scenario's; --sites and --link replace them.")
+    if "optimizer.rank" not in {*fixed, *varied} and any(getattr(x.optimizer, "rank", None) for x in points.values()):
+        lines.append("optimizer.rank does not grow with the model, as optimizer.rank_fraction would.")
+    print_notice(" ".join(lines))
+    return points
+
+
+def _names_workload(name: str) -> bool:
+    if ":" not in name or "://" in name:
+        return workloads._has_name(name)
+    entry: object = workloads.get(name)
+    return isinstance(entry, type) and issubclass(entry, Workload)
+
+
+def _describes_model(key: str) -> bool:
+    return key.partition(".")[0] in ("workload", "losses")
+
+
+def _drop_model_keys(settings: Mapping[str, T]) -> dict[str, T]:
+    return {key: value for key, value in settings.items() if not _describes_model(key)}
+
+
+def _add_gpu_defaults(scenario: Scenario, given: set[str]) -> Scenario:
+    """Add mixed precision and overlap where the user has chosen neither. Replicas send the same bytes."""
+    sections = {key.partition(".")[0] for key in given}
+    schedule = scenario.schedule
+    changes: dict[str, Any] = {}
+    if "overlap" not in sections and scenario.overlap.policy == "none" and schedule.timeless:
+        changes["overlap"] = DEFAULT_SCENARIO["overlap"]
+        changes |= select_schedule(scenario, given)
+    if scenario.computes_in == "float32" and scenario.precision.param_dtype is None and "wire.params" not in given:
+        changes["precision.output_dtype"] = scenario.precision.output_dtype or "float32"
+        if scenario.wire.params is None and not schedule.sends_models:
+            changes["wire.params"] = "bf16"
+        elif "precision" in schedule.trains:
+            changes["precision.param_dtype"] = "bfloat16"
+            changes |= {f"wire.{kind}": scenario.codecs[kind] for kind in ("params", "grads")}
+    return override(scenario, changes)

@@ -1,0 +1,136 @@
+"""Construction of the scenarios for ``simdist plan`` from a preset name, a module or a scenario file."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from simdist.errors import InputError
+from simdist.machine.limits import SWEEP_POINT_LIMIT
+from simdist.network.builtin_topologies.sites import Sites
+from simdist.planner.model_argument import DEFAULT_SCENARIO, is_bare_model, resolve_sweep
+from simdist.runs.site_specs import SERVER_DEFAULTS
+from simdist.runs.sites import SiteLayout
+from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
+from simdist.scenario import OPTIMIZER, Scenario, Sweep
+from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
+from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
+from simdist.timing.compute.device_specs import devices
+from simdist.timing.overlap import Dataflow
+
+#: Keys whose values are shown without a ``key=`` prefix.
+_UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
+
+
+def build_plan_scenarios(
+    model: str | Scenario | Sweep,
+    fixed: Mapping[str, Any],
+    varied: Mapping[str, list[Any]],
+    layout: SiteLayout | None = None,
+) -> dict[str, Scenario]:
+    """Return a ``simdist plan`` scenario for each combination of the ``varied`` values, keyed by a short name.
+
+    The ``fixed`` overrides apply to all of them. If ``model`` is a sweep, each of its methods is combined with all
+    values; seeds are dropped because they do not affect an estimate. An optimizer selected by name gets defaults for
+    its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is overridden, it is set to the period after which
+    the schedule and optimizer repeat their operations (usually 1), even for a scenario file. A ``layout`` replaces the
+    model's network, replicas and shards.
+
+    Raises:
+        InputError: if the model is unknown or a combination is not a valid scenario.
+    """
+    sweep = resolve_sweep(model)
+    uses_defaults = is_bare_model(model)  # a bare model specifies no network
+    if layout:
+        layout.check_settings(fixed)
+    fixed = {**sweep.fixed, **fixed}
+    over = {**{key: values for key, values in sweep.over.items() if key != "seed"}, **varied}
+    check_disjoint_keys(fixed, over)
+    check_method_keys(sweep.methods, fixed, over)
+    SWEEP_POINT_LIMIT.check(max(1, len(sweep.methods)) * math.prod(map(len, over.values())), " x ".join(over))
+    titles = shorten_keys(list(over))
+    splits = {f"mesh.{axis}": size for axis in ("stages", "tensor") if (size := getattr(sweep.base.mesh, axis)) > 1}
+    scenarios: dict[str, Scenario] = {}
+    named = [({LABEL: label}, keys) for label, keys in sweep.methods.items()] or [({}, {})]
+    for (label, keys), *values in itertools.product(named, *over.values()):
+        point = {**label, **dict(zip(over, values, strict=True))}
+        shown = ",".join(
+            value_label(value) if key in _UNTITLED_KEYS else f"{titles[key]}={value_label(value)}"
+            for key, value in point.items()
+        )
+        name = re.sub(r"[^\w.,=+-]+", "-", shown)[:100].strip("-.") or sweep.base.name
+        if name in scenarios:
+            raise InputError(f"got the combination {shown} twice; expected different values for each key")
+        overrides = {"steps": 1, **keys, **fixed, **point}
+        if layout:
+            overrides = {**layout.build_overrides({**splits, **overrides}), **overrides}
+        if uses_defaults and "network" not in overrides:
+            overrides = {**_server_defaults(overrides), **overrides}
+        if "steps" in {*keys, *fixed, *point}:
+            scenario = override(sweep.base, _expand_optimizer(overrides, sweep.base))
+            scenarios[name] = override(scenario, {"losses.steps": scenario.steps} if scenario.losses else {})
+        else:
+            scenarios[name] = vary_scenario(sweep.base, overrides)
+        if uses_defaults:
+            scenarios[name] = override(scenarios[name], select_schedule(scenarios[name], overrides))
+        if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
+            scenario = scenarios[name]
+            # The defaults stand for mixed precision, also where wire.params only encodes messages.
+            if scenario.computes_in != "bfloat16" and "precision" in scenario.schedule.trains:
+                scenarios[name] = override(scenario, {"precision.param_dtype": "bfloat16"})
+    return scenarios
+
+
+def vary_scenario(base: Scenario, changes: Mapping[str, Any]) -> Scenario:
+    """Apply overrides with the defaults for planning, and set ``steps`` to one period of the resulting method."""
+    scenario = override(base, _expand_optimizer({**changes, "steps": 1}, base))
+    return override(scenario, {"steps": count_plan_steps(scenario)})
+
+
+def count_plan_steps(scenario: Scenario) -> int:
+    """Return the number of steps after which the schedule and the optimizer repeat their operations."""
+    steps = scenario.schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
+    return math.lcm(steps, scenario.optimizer.cycle)
+
+
+def select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any]:
+    """Return the defaults that suit slow links between replicas. One fast cluster keeps the schedule of FSDP2."""
+    if scenario.mesh.replicas == 1 or scenario.network.topology == DEFAULT_SCENARIO["network"]["topology"]:
+        return {}
+    changes: dict[str, Any] = {}
+    if not {"overlap", "overlap.policy"} & set(given):
+        changes["overlap"] = Dataflow(**scenario.overlap.model_dump(exclude={"policy"}))
+    if scenario.mesh.replicas == 2 and not {"mesh", "mesh.one_hop"} & set(given):
+        changes["mesh.one_hop"] = True
+    return changes
+
+
+def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the default intra-server link settings for the selected device and topology."""
+    device = str(overrides.get("compute.device"))
+    defaults = SERVER_DEFAULTS.get(device, {})
+    # Plans with a given MFU keep the servers on which that MFU was calibrated, and get a note instead.
+    if device in devices.names() and "compute.mfu" not in overrides and (links := devices.get(device).links):
+        defaults = {"network.server_bandwidth": 8 * links, **defaults}
+    topology = str(overrides.get("network.topology", DEFAULT_SCENARIO["network"]["topology"]))
+    if topology in (DEFAULT_SCENARIO["network"]["topology"], Sites().topology):
+        return defaults
+    given = {key: defaults.get(f"network.{source}") for key, source in INTRA_SERVER_KEYS.get(topology, {}).items()}
+    return {f"network.{key}": value for key, value in given.items() if value}
+
+
+def _expand_optimizer(changes: Mapping[str, Any], base: Scenario) -> dict[str, Any]:
+    """If the overrides ``changes`` switch to another optimizer, add defaults for that optimizer's required settings."""
+    chosen = changes.get("optimizer", changes.get("optimizer.name"))
+    section = {"name": chosen} if isinstance(chosen, str) else chosen
+    if not isinstance(section, Mapping) or "name" not in section:
+        return dict(changes)
+    if isinstance(chosen, str) and chosen == OPTIMIZER.name(base.optimizer):
+        return dict(changes)
+    rest = {key: value for key, value in changes.items() if key not in ("optimizer", "optimizer.name")}
+    given = {*section, *(key.split(".")[1] for key in rest if key.startswith("optimizer."))}
+    optimizer_class: Any = OPTIMIZER.resolve_class(section["name"])
+    return {**rest, "optimizer": {**section, **optimizer_class.to_plan(given)}}

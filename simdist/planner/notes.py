@@ -1,0 +1,51 @@
+"""The notes that the command line and the Python API show with a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job
+from simdist.planner.model_argument import DEFAULT_SCENARIO
+from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
+from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
+
+_SLOW_LINK_DEFAULTS = {**DEFAULT_SCENARIO, "overlap": {"policy": "dataflow"}}
+
+
+def list_plan_notes(
+    estimates: Sequence[RunEstimate], given: Collection[str] = (), only: Collection[str] | None = None
+) -> list[list[str]]:
+    """Return the notes of each estimate, with those about unused settings.
+
+    Args:
+        given: the dotted keys or sections that the user has set. Others are not reported if they are the defaults
+            of a plan, which serve every method.
+        only: if given, other keys are not reviewed, which saves dry runs.
+    """
+    reviewed: dict[str, list[str]] = {}
+    notes = []
+    for estimate in estimates:
+        scenario = estimate.scenario
+        defaults = (DEFAULT_SCENARIO, _SLOW_LINK_DEFAULTS)
+        keys = [
+            key
+            for key in list_transfer_settings(scenario)
+            if all(get_setting(scenario, key) != get_setting(one, key) for one in defaults)
+            or key in given
+            or key.partition(".")[0] in given
+        ]
+        keys = [key for key in keys if only is None or key in only]
+        # Estimates that differ only in speeds have the same transfers.
+        method = repr({**dict(scenario), "network": scenario.network.collectives, "compute": None})
+        if keys and method not in reviewed:
+            job = build_planned_job(scenario, SimulatorCache().get_task(scenario), network_built=True)
+            reviewed[method] = review_transfers(scenario, job, keys, planned=True)
+        notes.append((scenario, merge_notes(estimate.notes, reviewed.get(method, ()))))
+    return drop_shared_notes(notes)
+
+
+def list_baseline_notes(baseline: RunEstimate, others: Sequence[RunEstimate]) -> list[str]:
+    """Return the notes of a ranking's baseline, except those about settings that another method uses."""
+    (notes,) = list_plan_notes([baseline])
+    unused = set(filter(None, map(parse_unused_key, notes)))
+    return list_plan_notes([baseline, *others], only=unused)[0] if unused else notes

@@ -1,0 +1,377 @@
+"""Ranking of training methods by their estimated time per token on one cluster."""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import cache, partial
+from itertools import pairwise
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeAlias
+
+from simdist.errors import InputError
+from simdist.machine.forked_call import start_forked
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.network.flow_solver import load_kernel_ahead
+from simdist.planner.candidates import (
+    BASELINE,
+    BF16_LABEL,
+    Candidate,
+    list_bf16_baselines,
+    list_candidates,
+    select_precision,
+)
+from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
+from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
+from simdist.planner.memory_fit import MemoryFit
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.published_losses import PublishedLoss, find_published_loss
+from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
+from simdist.planner.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
+from simdist.planner.step_range import could_tie
+from simdist.runs.replay.bandwidth_curve import BandwidthCurve
+from simdist.runs.replay.bottleneck import Bottleneck
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.timing.shared_results import SharedResults
+
+DEFAULT_UTILIZATION = 0.8
+#: Label of the method in the user's own settings, if it is not one of the candidates.
+OWN_METHOD = "As configured"
+#: Label of the baseline on one site alone.
+ONE_SITE = "AdamW, one site"
+#: Multiples of the cluster's bandwidth at which the utilization is estimated.
+CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
+#: About how many replays a ranking needs for each of those that its plans have needed so far.
+_REPLAYS_PER_PLAN = 10
+
+
+class TargetSetting(NamedTuple):
+    """The least aggressive value of a method's rank or interval that reaches the target utilization.
+
+    Attributes:
+        planned: the value that the method's estimate uses.
+        value: None if no value reaches the target.
+        utilization: the utilization with ``value``, or else the highest that any value gives.
+    """
+
+    key: str
+    planned: float
+    value: float | None
+    utilization: float
+
+
+_Analysis: TypeAlias = tuple[TargetSetting | None, Mapping[float, float] | None, Bottleneck]
+
+
+@dataclass(frozen=True)
+class RankedMethod:
+    """The estimates for one method.
+
+    Attributes:
+        curve: compute utilization by the rate of the slow links in bit/s.
+        break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
+            It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
+        fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
+    """
+
+    candidate: Candidate
+    plan: RunEstimate
+    target: TargetSetting | None
+    curve: LazyField[Mapping[float, float]] = LazyField()
+    bottleneck: LazyField[Bottleneck] = LazyField()
+    break_even_token_factor: float | None = None
+    fit: MemoryFit | None = None
+
+    @property
+    def layout(self) -> dict[str, Any]:
+        """The overrides of the chosen layout; empty if that is the scenario's own, or none fits in memory."""
+        return self.fit.settings if self.fit and self.fit.plan else {}
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The overrides of the method and its layout."""
+        return {**self.candidate.settings, **self.layout}
+
+    @property
+    def published(self) -> PublishedLoss | None:
+        """The nearest published comparison with data-parallel AdamW, if any is known. It is not a prediction."""
+        scenario = self.plan.scenario
+        if scenario.compression.replicas or scenario.compression.shards:  # no entry uses a gradient compressor
+            return None
+        setup = self.plan.parameters, scenario.mesh.replicas, getattr(scenario.schedule, "every", 1)
+        return find_published_loss(scenario.optimizer.name, scenario.schedule.name, *setup)
+
+    def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
+        """Return the method's row of the ranking as plain data."""
+        memory = self.plan.memory
+        published = self.published
+        return {
+            "method": self.candidate.label,
+            "settings": self.settings,
+            "memory_fit": self.fit and self.fit.to_dict(),
+            "schedule": self.plan.scenario.schedule.name,
+            "step_seconds": self.plan.step_seconds,
+            "step_seconds_range": list(self.plan.step_range),
+            "days": None if tokens is None else self.plan.count_days(tokens),
+            "workers": self.plan.scenario.workers,
+            "global_batch": self.plan.global_batch,
+            "break_even_token_factor": self.break_even_token_factor,
+            "published": None if published is None else asdict(published),
+            "compute_utilisation": self.plan.utilisation,
+            "bottleneck_bytes_per_step": self.plan.bottleneck_bytes_per_step,
+            "bottleneck": self.bottleneck.to_dict(),
+            "memory_bytes": memory.reserved(),
+            "memory_verdict": memory.verdict,
+            "target": self.target and self.target._asdict(),
+            "curve": [{"bandwidth": rate, "utilization": value} for rate, value in self.curve.items()],
+        }
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """Methods in order of time per token, with those that exceed the device's memory last.
+
+    Attributes:
+        scenario: the model and cluster.
+        baseline: the estimate for AdamW with gradients averaged in every step.
+        utilization: the target compute utilization.
+        left_out: the reason why each remaining method cannot be planned, by label.
+        best_site: the index of the site that the one-site row uses.
+        unhelpful_sites: of unequal sites, those that the fastest method across sites does not need.
+        _bf16_rows: the baselines in bf16, if ``methods`` send another precision; see :func:`add_bf16_label`.
+    """
+
+    scenario: Scenario
+    methods: tuple[RankedMethod, ...]
+    baseline: RunEstimate
+    utilization: float
+    left_out: Mapping[str, str]
+    best_site: int | None = None
+    unhelpful_sites: UnhelpfulSites | None = None
+    _bf16_rows: tuple[RankedMethod, ...] = ()
+
+    @property
+    def one_site(self) -> RankedMethod | None:
+        """The row of AdamW on one site alone; None if the cluster has only one site, or the row is left out."""
+        return next((method for method in self.methods if method.candidate.label == ONE_SITE), None)
+
+    @property
+    def tied(self) -> tuple[RankedMethod, ...]:
+        """The first method, and the others that fit and may be as fast within the ranges of their step times."""
+        leader, *others = (method for method in self.methods if method.candidate.label != BF16_LABEL)
+        return leader, *(one for one in others if one.plan.memory.fits() and could_tie(leader.plan, one.plan))
+
+    def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
+        """Return the ranking as plain data, with the days that ``tokens`` take."""
+        return {
+            "methods": [method.to_dict(tokens) for method in self.methods],
+            "tied": [method.candidate.label for method in self.tied],
+            "tokens": tokens,
+            "target_utilization": self.utilization,
+            "left_out": dict(self.left_out),
+            "best_site": self.best_site,
+            "unhelpful_sites": self.unhelpful_sites and self.unhelpful_sites._asdict(),
+        }
+
+
+@disable_full_gc(PLAN_THRESHOLD)
+def rank_methods(
+    scenario: Scenario,
+    utilization: float = DEFAULT_UTILIZATION,
+    on_plan: Callable[[str, RunEstimate], None] | None = None,
+    traces_curves: bool = False,
+    given: Collection[str] = (),
+) -> Ranking:
+    """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
+
+    Args:
+        utilization: the target fraction of a step spent in forward and backward passes.
+        on_plan: called with each method's label and estimate as soon as it is known.
+        traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
+        given: the dotted keys that the user has set, which the choice of precision and layouts respects.
+
+    Raises:
+        InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
+    """
+    if not 0 < utilization < 1:
+        raise InputError(f"--utilization: got {utilization!r}; expected a fraction between 0 and 1, such as 0.8")
+    precision = select_precision(scenario, given)
+    scenario = override(scenario, precision)
+    base = vary_scenario(scenario, BASELINE)
+    simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
+    planner = LayoutSearch(base, given, simulators).plan_shared
+    rows: list[tuple[Candidate, RunEstimate, MemoryFit]] = []
+    queued: list[Callable[[], _Analysis]] = []
+    waits: list[Callable[[], list[_Analysis]]] = []
+    left_out: dict[str, str] = {}
+
+    def add_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
+        candidate = replace(candidate, settings={**candidate.settings, **precision})
+        if on_plan is not None:
+            on_plan(candidate.label, estimate)
+        rows.append((candidate, estimate, fit))
+        queued.append(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
+        return estimate
+
+    def start_analyses() -> None:
+        """Analyze the queued rows on another core. One process takes them all, so that they share their replays."""
+        batch = tuple(queued)
+        queued.clear()
+        if batch:
+            load_kernel_ahead(_REPLAYS_PER_PLAN)
+            waits.append(start_forked(lambda: [analyze() for analyze in batch]))
+
+    plain = plan(base, simulators)
+    first, *others = list_candidates(base, plain.global_batch)
+    baseline = add_row(first, *planner(base))
+    scenarios = {first.label: base}
+    for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
+        if candidate.key is None:  # these rows need their own search for a layout, which takes as long
+            start_analyses()
+        try:
+            varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
+            if _describe_method(varied) not in map(_describe_method, scenarios.values()):
+                chosen, scenarios[candidate.label], planned = _plan_fastest_form(candidate, varied, planner)
+                add_row(chosen, *planned)
+        except InputError as error:
+            left_out[candidate.label] = str(error)
+    winner, fastest, _ = min(rows, key=lambda entry: _rank_plan(entry[1]))
+    alone = unhelpful = None
+    try:
+        if plain.bottleneck_bytes_per_step or base.network.has_own_links:
+            alone = plan_best_site(base, simulators, planner)
+    except InputError as error:
+        left_out[ONE_SITE] = str(error)
+    if alone is not None:
+        add_row(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+    listed = len(rows)
+    if base.codecs["grads"] != "bf16":
+        for candidate in list_bf16_baselines([first, *others]):
+            with suppress(InputError):  # another setting fixes the precision
+                add_row(candidate, *planner(vary_scenario(base, candidate.settings)))
+    start_analyses()
+    if fastest.memory.fits() and has_unequal_sites(base):
+        unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, planner)
+    methods = []
+    analyses = [analysis for wait in waits for analysis in wait()]
+    for (candidate, estimate, fit), (target, curve, bottleneck) in zip(rows, analyses, strict=True):
+        later = Deferred[Mapping[float, float]](partial(_trace_utilization, estimate, SharedResults()))
+        methods.append(RankedMethod(candidate, estimate, target, curve or later, bottleneck, fit=fit))
+    if alone is not None and alone.fit.plan is not None:
+        days = alone.fit.plan.count_days(1)
+        methods = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in methods]
+    ranked = _sort_methods(methods[:listed])
+    site = alone.site if alone else None
+    return Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(methods[listed:]))
+
+
+def _plan_fastest_form(
+    candidate: Candidate, scenario: Scenario, planner: Callable[[Scenario], tuple[RunEstimate, MemoryFit]]
+) -> tuple[Candidate, Scenario, tuple[RunEstimate, MemoryFit]]:
+    """Return the candidate with its scenario and plan, including its ``unsharded`` settings if they are faster."""
+    planned = planner(scenario)
+    mesh = planned[0].scenario.mesh
+    if candidate.unsharded and mesh.shards == 1 and mesh.replicas > 1:
+        varied = vary_scenario(scenario, candidate.unsharded)
+        rival = planner(varied)
+        if _rank_plan(rival[0]) < _rank_plan(planned[0]):
+            return replace(candidate, settings={**candidate.settings, **candidate.unsharded}), varied, rival
+    return candidate, scenario, planned
+
+
+def add_bf16_label(ranking: Ranking) -> Ranking:
+    """Return the ranking for programs, which look up the bf16 baselines by their labels in any precision."""
+    methods = []
+    for method in ranking.methods:
+        methods.append(method)
+        if method.plan is ranking.baseline and method.plan.scenario.codecs["grads"] == "bf16":
+            methods.append(replace_lazily(method, candidate=replace(method.candidate, label=BF16_LABEL, study=None)))
+    return replace(ranking, methods=_sort_methods([*methods, *ranking._bf16_rows]))
+
+
+def _sort_methods(methods: list[RankedMethod]) -> tuple[RankedMethod, ...]:
+    return tuple(sorted(methods, key=lambda method: _rank_plan(method.plan)))
+
+
+def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:
+    return not estimate.memory.fits(), estimate.count_days(1)
+
+
+def _describe_method(scenario: Scenario) -> tuple[object, ...]:
+    """Return the settings that distinguish methods; the learning rate does not affect an estimate."""
+    optimizer = scenario.optimizer.model_copy(update={"lr": 1.0}).model_dump()
+    return optimizer, scenario.schedule, scenario.compression, scenario.codecs, scenario.mesh.shape, scenario.accumulate
+
+
+def _analyze(
+    candidate: Candidate, estimate: RunEstimate, utilization: float, simulators: SimulatorCache, traces_curve: bool
+) -> _Analysis:
+    try:
+        target = _find_target_setting(candidate, estimate, utilization, simulators)
+    except InputError:  # another rank or interval cannot be planned for this model
+        target = None
+    shared = simulators.get_shared(estimate.scenario)
+    curve = _trace_utilization(estimate, shared) if traces_curve else None
+    return target, curve, estimate._find_bottleneck(shared)
+
+
+def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
+    scenario = estimate.scenario
+    useful = estimate.utilisation * estimate.step_seconds
+    rate, _ = find_slow_link(scenario)
+
+    if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
+        return {rate * factor: useful / estimate.step_seconds for factor in CURVE_FACTORS}
+
+    def simulate(factor: float) -> float:
+        return retime_step(estimate, scale_slow_links(scenario, factor), shared)
+
+    seconds = BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
+    return {rate * factor: useful / seconds[factor] for factor in CURVE_FACTORS}
+
+
+def _find_target_setting(
+    candidate: Candidate, estimate: RunEstimate, target: float, simulators: SimulatorCache
+) -> TargetSetting | None:
+    if (key := candidate.key) is None:
+        return None
+    scenario = estimate.scenario
+    useful = estimate.utilisation * estimate.step_seconds
+    current: float = attrgetter(key)(scenario)
+
+    @cache
+    def estimate_seconds(value: float) -> float:
+        if value == current:
+            return estimate.step_seconds
+        return estimate_step_seconds(vary_scenario(scenario, {key: value}), simulators)
+
+    if ranks := candidate.ranks:
+        # The planned rank shows on which side of it the answer lies.
+        if useful / estimate.step_seconds >= target:
+            ranks = (current, *(rank for rank in ranks if rank > current))
+        elif (best := useful / estimate_seconds(ranks[0])) < target:
+            return TargetSetting(key, current, None, best)
+        else:
+            ranks = tuple(rank for rank in ranks if rank < current)
+        rank = ranks[bisect.bisect_right(ranks, useful / target, lo=1, key=estimate_seconds) - 1]
+        return TargetSetting(key, current, rank, useful / estimate_seconds(rank))
+    # With an interval of n, a round takes n * local + overhead seconds, of which n * useful are useful.
+    if key == "accumulate":
+        # The first and last micro-batch differ from the others, so measure the cost of a third.
+        n = max(2, scenario.accumulate)
+        useful = useful / scenario.accumulate
+        local = estimate_seconds(n + 1) - estimate_seconds(n)
+        overhead = estimate_seconds(n) - n * local
+    else:
+        ends = [0.0, *estimate._columns["simulated_seconds"]]
+        local = min(end - start for start, end in pairwise(ends))
+        overhead = ends[-1] - estimate.steps * local
+    if useful / target <= local:
+        return TargetSetting(key, current, None, useful / local)
+    interval = max(candidate.min_interval, math.ceil(overhead / (useful / target - local)))
+    return TargetSetting(key, current, interval, useful / (local + overhead / interval))

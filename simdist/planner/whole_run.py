@@ -1,0 +1,89 @@
+"""Plans of any length: a dry run of the first steps, one cycle and the last steps stands for the whole run."""
+
+from __future__ import annotations
+
+import math
+from functools import reduce
+
+from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT, RECORDED_STEP_LIMIT
+from simdist.planner.core import RunEstimate, build_planned_job, plan_task
+from simdist.planner.lazy_fields import replace_lazily
+from simdist.program.step_pattern import StepPattern
+from simdist.results.io.repetition import Repetition
+from simdist.runs.retime.repeated_steps import RepeatedSteps
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.schedules import Job
+from simdist.workloads.workload import Task
+
+#: A sample of steps that do not repeat has at least this many steps and this many periods, if the mesh allows it.
+_SAMPLE_STEPS = 240
+_SAMPLE_PERIODS = 8
+#: Steps after the cycle in which a user's class must follow its declared pattern.
+_CUSTOM_CHECKED_STEPS = 100
+
+
+def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, RepeatedSteps]:
+    """Plan as few steps as determine all ``scenario.steps``, and return them with the way in which they repeat.
+
+    Args:
+        task: the scenario's model on the meta device.
+
+    Raises:
+        InputError: if the scenario cannot be planned, or too many of its steps differ.
+    """
+    job = build_planned_job(scenario, task, network_built=False)
+    pattern = _find_pattern(scenario, job)
+    checked = _CUSTOM_CHECKED_STEPS if list_custom_methods(scenario) else 1
+    while True:
+        repetition = _choose_repetition(scenario, pattern, checked)
+        steps = scenario.steps - repetition.added_steps
+        RECORDED_STEP_LIMIT.check(steps, f"schedule {scenario.schedule.name!r} with {scenario.optimizer.name!r}")
+        # Evaluation and diagnostics take no simulated time, but have periods of their own.
+        shortened = override(scenario, {"steps": steps, "evaluation.every": 0, "diagnostics.every": 0})
+        estimate = plan_task(shortened, task)
+        keys = estimate._recorded.identify_steps()[repetition.after : -1 - pattern.ending]
+        if pattern.random or not repetition.added_steps or keys[: -repetition.period] == keys[repetition.period :]:
+            break
+        pattern = pattern._replace(random=True)
+    # A schedule's remarks on what a plan covers do not hold for a sample.
+    outdated = scenario.schedule.review_plan(job) if repetition.sampled else []
+    notes = tuple(note for note in job.notes if note not in outdated)
+    return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate._recorded, repetition)
+
+
+def list_custom_methods(scenario: Scenario) -> list[str]:
+    """Return the names of the user's own schedule, optimizer and compressor classes in a scenario."""
+    compressors = [part for _, method in scenario.compression if method for part in method._list_parts()]
+    parts = scenario.schedule, scenario.optimizer.unwrap(), *compressors
+    return [type(part).__name__ for part in parts if part and not type(part).__module__.startswith("simdist.")]
+
+
+def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:
+    """Combine the patterns of the schedule, the optimizers, the compressors and the weight average."""
+    schedule = scenario.schedule
+    rounds = schedule.find_step_pattern(scenario.mesh.shape, job.steps)
+    outer = schedule.averages("replicas", job)
+    patterns = [rounds, job.rule.step_pattern]
+    if job.compressions.shards is not None:
+        patterns.append(job.compressions.shards.step_pattern)
+    if job.swa is not None:
+        patterns.append(StepPattern(job.swa.every, job.swa.start))
+    for part in (outer.rule if schedule.sends_changes else None, outer.compressions.replicas):
+        if part is not None:  # these count synchronizations instead of steps
+            period, startup, ending, random = part.step_pattern
+            every = rounds.period
+            patterns.append(StepPattern(period * every, rounds.startup + startup * every, ending * every, random))
+    return reduce(StepPattern.combine, patterns)
+
+
+def _choose_repetition(scenario: Scenario, pattern: StepPattern, checked: int) -> Repetition:
+    """Return the repetition that leaves the fewest steps to record, among them ``checked`` repeated ones."""
+    after = 1 + pattern.startup
+    period = pattern.period
+    if pattern.random:
+        # The steps that are left over after the last whole sample are recorded too.
+        affordable = PLANNED_WORKER_PASS_LIMIT.maximum // (3 * period * scenario.workers * scenario.accumulate)
+        period *= max(1, min(affordable, max(_SAMPLE_PERIODS, math.ceil(_SAMPLE_STEPS / period))))
+    repeats = (scenario.steps - after - checked - 1 - pattern.ending) // period
+    return Repetition(after, period, repeats, pattern.random) if repeats > 1 else Repetition()

@@ -1,0 +1,151 @@
+"""Construction of a report's comparison, whose missing times are simulated in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError, SimdistError
+from simdist.files.import_trust import block_scenario_imports
+from simdist.machine.gc_control import disable_full_gc
+from simdist.named_config import to_plain_data
+from simdist.results.compare.assumptions import (
+    format_changes,
+    list_changes,
+    split_request,
+)
+from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context
+from simdist.results.compare.winners import count_choices
+from simdist.results.config_diff import flatten_config
+from simdist.results.io.run_reader import Run, find_runs
+from simdist.runs.resume_validation import TIMING_SECTIONS
+from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
+from simdist.runs.retime.alternatives import list_alternatives
+from simdist.runs.retime.crossovers import refine_crossovers
+from simdist.runs.retime.inputs import read_shown_config
+from simdist.runs.retime.report_bottlenecks import add_bottlenecks
+from simdist.runs.retime.run_simulator import RunSimulator
+from simdist.scenario.overrides import override
+from simdist.scenario.timing_config import Conditions
+
+#: the most points of a requested grid, other than the first, under which the conclusion is tested
+MAX_REQUESTED_ALTERNATIVES = 6
+
+
+@disable_full_gc()
+def build_comparison(
+    paths: Sequence[Path],
+    target: float | str | None = None,
+    by: Sequence[str] | None = None,
+    trusted: Any = (),
+    *,
+    retime: Mapping[str, list[Any]] = {},
+    requested: Sequence[Path] = (),
+    explained: bool = False,
+) -> Comparison:
+    """Compare the runs below ``paths`` with each other and with one site alone.
+
+    Args:
+        target, by: see :func:`simdist.results.compare.comparison.compare`.
+        trusted: the settings, as plain data, with which this process has trained the runs. Only then may their own
+            models and classes be loaded, which a plan for one site needs.
+        retime: the grid at which the user has just had the runs retimed, which takes precedence over stored retimings.
+            If it varies more than the bandwidth, one point gives the times, and the others are alternatives.
+        requested: the same as the folders of retimings, if there is no grid.
+        explained: whether to find the bottlenecks, and test the conclusion under other assumptions.
+    """
+    with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
+        runs = find_runs(paths)
+        simulator = RunSimulator()
+
+        def compare_retimings(folders: Sequence[Path]) -> Comparison:
+            comparison = compare_alike(runs, target, by, folders, simulator)
+            return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
+
+        first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
+        comparison = add_folder_context(compare_retimings(first), paths)
+        if not explained:
+            return comparison
+        if count_choices(comparison) < 2:
+            return add_bottlenecks(comparison)
+        tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
+        asked = [_describe_requested(comparison, other) for other in tested]
+        if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
+            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+        usual = [
+            one
+            for one in list_alternatives(comparison)
+            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+        ]
+        return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+
+
+def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:
+    """Add a note if ``--set`` gives timing settings that the comparison's times do not have."""
+    with suppress(InputError), block_scenario_imports(changes):  # the table of required bandwidths reports errors
+        shown = map(read_shown_config, comparison.first_runs.values() if changes else ())
+        if all(override(settings, changes) == settings for settings in shown):
+            return comparison
+    note = (
+        f"{', '.join(format_changes(changes))} applies only to utilization and the bandwidth needed for it. Give it "
+        "with --retime to change the conclusion and all other times."
+    )
+    return replace(comparison, notes=[*comparison.notes, note])
+
+
+def _describe_requested(comparison: Comparison, other: Comparison) -> Alternative:
+    """Return another point of the requested grid as an alternative to ``comparison``."""
+    changes: Mapping[str, Any] = list_changes(comparison.runs[0].conditions, other.runs[0].conditions)
+    changes = {key: value for key, value in changes.items() if key != "network.bandwidth" and value is not None}
+    name = f"with {', '.join(format_changes(changes)) or 'the other requested settings'}"
+    if [*other.first_runs] != [*comparison.first_runs] or other.timings.common != comparison.timings.common:
+        return Alternative(name, changes, None, "it has other methods or bandwidths")
+    return Alternative(name, changes, other)
+
+
+def _add_one_site(comparison: Comparison, simulator: RunSimulator, trusted: bool) -> Comparison:
+    """Plan the synchronous methods that cross the slow links on one site, or note why that is impossible."""
+    if not comparison.target.exists or len(comparison.shown) * len(comparison.timings.common) < 2:
+        return comparison
+    slow = comparison.traffic.get("slow-link", {})
+    runs = {label: run for label, run in comparison.first_runs.items() if slow.get(label) and _can_leave_sites(run)}
+    if not runs:
+        return comparison
+    from simdist.launcher.driver.one_site import simulate_one_site
+    from simdist.planner.one_site_run import is_exact, plan_one_site  # loads torch
+    from simdist.scenario import Scenario
+
+    alone = {}
+    obstacles = {}
+    for label, run in runs.items():  # also those that miss the target, because the page offers easier ones
+        if (run.saved.get("compression") or {}).get("replicas"):  # not exact, whether or not its code can be loaded
+            continue
+        try:
+            settings = override(simulator.read_settings(run), {"network.bandwidth": comparison.timings.common[-1]})
+            if run.launched:
+                if times := simulate_one_site(run, settings):
+                    alone[label] = times
+                continue
+            if run.summary.get("unequal_batches"):
+                raise InputError("a plan does not know the shapes of its batches")
+            if run.saved["workload"].get("model") and not trusted:
+                raise InputError("reports load no model's code or files")
+            scenario = override(Scenario.from_dict(run.saved), {key: getattr(settings, key) for key in TIMING_SECTIONS})
+            if is_exact(scenario):
+                alone[label] = plan_one_site(scenario)
+        except SimdistError as error:
+            obstacles[label] = str(error).partition(";")[0]
+    # A method without slow-link bytes already is a run on one site.
+    return replace(comparison, alone=alone, one_site_obstacles=obstacles if all(slow.values()) else None)
+
+
+def _can_leave_sites(run: Run) -> bool:
+    """Return whether a run has several replicas or stages, and data that any of them could read."""
+    settings = flatten_config(run.scenario)
+    is_planned = run.finished and not run.scenario_edited and (run.path / "program.json").is_file()
+    is_spread = any(settings.get(key, 1) != 1 for key in ("mesh.replicas", "mesh.stages"))
+    return is_planned and is_spread and not settings.get("workload.partition.name")

@@ -1,0 +1,126 @@
+"""The rows that a ranking's winner must beat: one site alone, and a large batch."""
+
+from __future__ import annotations
+
+import pytest
+
+import simdist
+from simdist.commands.plan_compare import compare_command
+from simdist.planner import ranking
+from simdist.planner.candidates import CANDIDATES, list_candidates
+from simdist.planner.model_scenarios import build_plan_scenarios
+
+pytestmark = pytest.mark.slow
+
+SMALL = {"workload.depth": 1, "workload.context": 64, "mesh.replicas": 2, "mesh.shards": 2}
+SITES = {"network": {"topology": "sites", "site_size": 2}}
+
+
+@pytest.fixture(autouse=True)
+def only_adamw(monkeypatch):
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
+    monkeypatch.setattr(ranking, "CURVE_FACTORS", (0.1, 1.0))
+    monkeypatch.setattr(ranking, "start_forked", lambda function: function)
+    monkeypatch.setattr(ranking, "_find_target_setting", lambda *_: None)
+
+
+def build_scenario(settings):
+    (scenario,) = build_plan_scenarios("gpt2-124m", SMALL | SITES | settings, {}).values()
+    return scenario
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_four_bit_recipe_sends_touched_rows_only_beside_a_separate_head(tied, monkeypatch, tmp_path, capsys):
+    scenario = build_scenario({"workload.tied": tied})
+    chosen = [one for one in list_candidates(scenario) if one.label in ("AdamW", "Orth-Dion, 4-bit")]
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: chosen)
+    compare_command({"model": scenario}, None, None, tmp_path / "out", None)
+    stated = [line for line in capsys.readouterr().out.splitlines() if "of the rows of embed.weight" in line]
+    assert [line.partition(":")[0] for line in stated] == ([] if tied else ["Orth-Dion, 4-bit"])
+
+
+@pytest.mark.parametrize(
+    ("shards", "bandwidth", "form"), [(1, "1Gbit/s", "gather"), (1, "100Tbit/s", "owner"), (2, "1Gbit/s", "owner")]
+)
+def test_unsharded_muon_repeats_its_work_if_that_is_faster(monkeypatch, shards, bandwidth, form):
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:2])
+    network = {"topology": "sites", "site_size": shards, "bandwidth": bandwidth, "latency": "0s"}
+    scenario = build_scenario({"mesh.shards": shards, "network": network, "workload.depth": 2})
+    rows = {row.candidate.label: row for row in ranking.rank_methods(scenario, given=["mesh.shards"]).methods}
+    assert rows["Muon"].plan.scenario.optimizer.form == form
+    assert rows["Muon"].candidate.settings.get("optimizer.form", "owner") == form
+    sent = [rows[label].plan.bottleneck_bytes_per_step for label in ("Muon", "AdamW")]
+    assert (sent[0] == sent[1]) == (shards == 2 or form == "gather")
+
+
+@pytest.mark.exhaustive(keep=["settings[13678]-"])
+@pytest.mark.parametrize(
+    ("settings", "workers"),
+    [
+        ({}, [0, 1]),
+        ({"mesh.workers": 4}, [0, 1]),
+        ({"mesh.replicas": 4, "mesh.shards": 1}, [0, 1]),
+        ({"mesh.replicas": 1, "mesh.shards": 4}, [0, 1]),
+        ({"mesh.replicas": 1, "mesh.stages": 2, "workload.depth": 2, "accumulate": 2}, [0, 1]),
+        ({"mesh.shards": 1, "mesh.tensor": 2}, [0, 1]),
+        ({"compute.speeds": {0: 0.5, 3: 0.9}}, [2, 3]),
+        ({"network": {"topology": "two-level", "island_size": 2, "placement": "spread"}}, [0, 2]),
+        ({"network": {"topology": "wan", "regions": {"a": 1, "b": 2, "c": 1}}, "compute.mfu": 1e-5}, [1, 2]),
+        ({"network": {"topology": "star", "workers_per_host": 2}}, [0, 1]),
+        ({"network": {"topology": "ring"}}, [0]),
+    ],
+)
+def test_the_strongest_site_trains_the_same_batch_without_slow_links(settings, workers):
+    cluster = build_scenario(settings)
+    ranked = ranking.rank_methods(cluster)
+    assert not ranked.left_out
+    alone, hosts = ranked.one_site.plan, cluster.network.network(4).hosts
+    site = alone.scenario
+    assert list(site.network.network(site.workers).hosts) == [hosts[one] for one in workers]
+    assert list(map(site.compute.speeds.get, range(site.workers))) == list(map(cluster.compute.speeds.get, workers))
+    assert alone.global_batch == ranked.baseline.global_batch
+    assert not alone.bottleneck_bytes_per_step
+    assert ranked.one_site.break_even_token_factor == 1
+
+
+@pytest.mark.parametrize("network", [{"topology": "sites", "site_size": 4}, {"topology": "tree", "arity": 2}])
+def test_a_cluster_without_separate_sites_has_no_break_even(network):
+    ranked = ranking.rank_methods(build_scenario({"network": network}))
+    assert [method.break_even_token_factor for method in ranked.methods] == [None]
+
+
+@pytest.mark.parametrize("codec", ["bf16", "fp32"])
+def test_programs_find_the_bf16_baseline_in_any_precision(codec):
+    ranked = ranking.rank_methods(build_scenario({"wire.grads": codec}), given=["wire.grads"])
+    assert {method.plan.scenario.codecs["grads"] for method in ranked.methods} == {codec}
+    plans = {method.candidate.label: method.plan for method in ranking.add_bf16_label(ranked).methods}
+    assert plans["AdamW, bf16 gradients"].scenario.codecs["grads"] == "bf16"
+
+
+def test_one_site_reduces_each_micro_batch_if_full_gradients_do_not_fit():
+    plain = simdist.plan(build_scenario({"mesh.replicas": 1, "workload.depth": 4}))
+    settings = {"compute.memory": int(plain.memory.reserved()) + 1, "workload.depth": 4}
+    alone = ranking.rank_methods(build_scenario(settings), given=["mesh.tensor", "wire"]).one_site
+    assert alone.layout == {"accumulate_sync": "shards"}
+    assert alone.plan.count_days(1e9) < plain.count_days(1e9)
+
+
+def test_a_site_that_is_too_small_is_reported_and_does_not_win(tmp_path, capsys):
+    sharded = {"mesh.replicas": 1, "mesh.shards": 4}
+    memory = int(simdist.plan(build_scenario(sharded)).memory.reserved()) + 1
+    scenario = build_scenario(sharded | {"compute.memory": memory})
+    rows = compare_command({"model": scenario}, None, None, tmp_path, None, given=["mesh.tensor", "wire"])["methods"]
+    assert [(row["workers"], row["break_even_token_factor"]) for row in rows] == [(4, None), (4, None), (2, None)]
+    assert {row["method"] for row in rows[:2]} == {"AdamW", "AdamW, bf16 gradients"}
+    assert "does not fit one site" in capsys.readouterr().out
+
+
+def test_a_compressed_method_does_not_quote_the_uncompressed_loss():
+    settings = {"optimizer": "muon", "compression.replicas": {"name": "powersgd", "rank": 1}}
+    assert [method.published for method in ranking.rank_methods(build_scenario(settings)).methods] == [None] * 3
+
+
+@pytest.mark.parametrize(("batch", "accumulate"), [(2**10, [32]), (2**20, [8]), (2**22, []), (2**24, [])])
+def test_the_large_batch_is_bounded_and_never_smaller(batch, accumulate):
+    listed = list_candidates(build_scenario({"accumulate": 2}), batch)
+    assert [one.settings["accumulate"] for one in listed if "large batch" in one.label] == accumulate
