@@ -149,7 +149,7 @@ class ComponentKind:
     def name(self, instance: Settings) -> str:
         """Return the registered name or the import path of an instance's class."""
         cls = type(instance)
-        if name := self.load_registry()._find_name(cls):
+        if name := self.load_registry().find_name(cls):
             return name
         path = get_import_path(cls)
         if "<locals>" in path:

@@ -203,7 +203,7 @@ class Registry(Generic[T]):
         self._contributed = METHODS.get(kind, {})
         self._declared: dict[str, str] = {}
 
-    def _declare(self, paths: Mapping[str, str]) -> None:
+    def declare_lazily(self, paths: Mapping[str, str]) -> None:
         """List built-in entries by their import paths, so that a run imports only those that it uses."""
         self._declared.update(paths)
 
@@ -222,13 +222,13 @@ class Registry(Generic[T]):
     def names(self) -> list[str]:
         return list({**self._declared, **self._entries, **self._contributed})
 
-    def _has_name(self, name: str) -> bool:
+    def has_name(self, name: str) -> bool:
         return name in self.names() or bool(find_entry_point(self.kind, name))
 
     def items(self) -> Iterator[tuple[str, T]]:
         return ((name, self.get(name)) for name in self.names())
 
-    def _find_name(self, entry: object) -> str | None:
+    def find_name(self, entry: object) -> str | None:
         """Return the name of a class, or None if it has none, without importing the other entries."""
         path = f"{entry.__module__}:{getattr(entry, '__qualname__', '')}"
         names = [*self._entries, *(name for name, known in self._contributed.items() if known == path)]

@@ -31,6 +31,16 @@ else:
             return item
 
 
+def is_built_in(component: object) -> bool:
+    """Return whether a class, or an object's class, is defined in simdist and so covered by its tests."""
+    return (component if isinstance(component, type) else type(component)).__module__.startswith("simdist.")
+
+
+def declares(component: object, flag: str) -> bool:
+    """Return whether a class flag is set. A user's subclass must set it itself, since it may change what it asserts."""
+    return bool(getattr(component, flag)) and (flag in vars(type(component)) or is_built_in(component))
+
+
 class Settings(BaseModel):
     """A frozen settings object that rejects unknown keys, NaN and infinity with an ``InputError``.
 

@@ -148,6 +148,21 @@ COMPARISON_SCRIPTS = (
     "analysis/attacker_share.py",
 )
 
+#: Private members of Python and PyTorch whose names simdist also uses.
+LIBRARY_MEMBERS = [
+    "_args",
+    "_device",
+    "_devices",
+    "_end_coalescing",
+    "_fields",
+    "_indices",
+    "_make",
+    "_ops",
+    "_start_coalescing",
+    "_target",
+    "_version",
+]
+
 #: Modules that may be part of a cycle: the package imports all of its exports for type checkers.
 CYCLE_EXCEPTIONS = ("simdist",)
 
@@ -316,6 +331,35 @@ def test_imports_follow_the_package_table() -> None:
             if module and not within(module, allowed):
                 wrong.append(f"{file}:{found.line}: {package} may not import {found.module}")
     assert not wrong, "\n".join(wrong)
+
+
+def test_private_members_stay_in_their_package() -> None:
+    """A member that another package needs has a plain name, and is in INTERNAL_MEMBERS if its class is documented."""
+    owners: dict[str, set[str]] = {}
+    uses = []
+    for file in FILES:
+        for node in ast.walk(tree_of(file)):
+            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            name = node.name if is_function else getattr(getattr(node, "target", None), "id", None)
+            if isinstance(node, ast.Attribute):
+                if ast.unparse(node.value) not in ("self", "cls"):
+                    uses.append((node.attr, file, node.lineno))
+                elif isinstance(node.ctx, ast.Store):
+                    name = node.attr
+            if name and re.fullmatch(r"_[a-z]\w*", name) and name not in LIBRARY_MEMBERS:
+                owners.setdefault(name, {COMPAT}).add(get_package(file))
+    wrong = [
+        f"{file}:{line}: {name}"
+        for name, file, line in uses
+        if name in owners and get_package(file) not in owners[name]
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_only_one_function_tells_built_in_classes_from_others() -> None:
+    assert [file for file in FILES if '__module__.startswith("simdist' in (ROOT / file).read_text("utf-8")] == [
+        "simdist/settings.py"
+    ]
 
 
 def test_compat_is_imported_only_at_the_boundaries() -> None:

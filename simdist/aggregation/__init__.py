@@ -78,5 +78,5 @@ _OTHER_EXPORTS = (
     "simdist.aggregation.stacked_vectors:aggregate_vectors",
 )
 
-compressions._declare(_METHODS)
+compressions.declare_lazily(_METHODS)
 export_lazily(__name__, [*_METHODS.values(), *_OTHER_EXPORTS])

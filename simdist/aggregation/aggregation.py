@@ -41,6 +41,10 @@ class Aggregation(Settings, ABC):
     whole: ClassVar[bool] = False
     #: State fields with the gradient's elements that differ between ranks, and whose mean another mesh must preserve.
     residuals: ClassVar[tuple[str, ...]] = ()
+    #: Whether the method never modifies its inputs, which spares copying them. A subclass must set it again.
+    leaves_inputs_unchanged: ClassVar[bool] = True
+    #: Whether equal shapes issue equal requests under any name, which speeds up plans. A subclass must set it again.
+    ignores_parameter_names: ClassVar[bool] = True
 
     @property
     def step_pattern(self) -> StepPattern:
@@ -54,23 +58,23 @@ class Aggregation(Settings, ABC):
         return any(layout.startswith("mean") and name not in self.residuals for name, layout in layouts)
 
     @property
-    def _spans_shards(self) -> bool:
+    def spans_shards(self) -> bool:
         """Whether a replica's workers compress each matrix together, so that :meth:`takes` gets its whole shape."""
         return False
 
-    def _select(self, name: str, role: str) -> Aggregation | None:
+    def select_for_parameter(self, name: str, role: str) -> Aggregation | None:
         """Return the method that reduces a parameter's gradient, or None for a plain average."""
         codecs = select_codecs(self, name, role)
         return self.model_copy(update=codecs) if codecs else self
 
-    def _list_parts(self) -> list[Aggregation]:
-        """Return the methods among which :meth:`_select` chooses."""
+    def list_compressors(self) -> list[Aggregation]:
+        """Return the methods among which :meth:`select_for_parameter` chooses."""
         return [self]
 
-    def _describe(self) -> str:
+    def describe_setting(self) -> str:
         return self.name
 
-    def _review_parameters(self, roles: Mapping[str, str], compressed: set[str]) -> list[str]:
+    def review_parameters(self, roles: Mapping[str, str], compressed: set[str]) -> list[str]:
         """Return notes on settings without effect, given each parameter's role and the names of those compressed.
 
         Raises:
@@ -78,7 +82,7 @@ class Aggregation(Settings, ABC):
         """
         return []
 
-    def _review_slicing(self, parts: int) -> list[str]:
+    def review_slicing(self, parts: int) -> list[str]:
         """Return notes on reducing over replicas that each divide their matrices among so many workers."""
         return []
 

@@ -25,7 +25,7 @@ class CodecMean(Compression):
     def as_text(self) -> str:
         return self.codec
 
-    def _describe(self) -> str:
+    def describe_setting(self) -> str:
         return get_cached_codec(self.codec).label
 
     def init(self, link: ReductionContext, x: Tensor) -> EmptyState:

@@ -55,6 +55,16 @@ class ReductionContext:
     _row_share: float = 1.0
 
     @property
+    def full_shape(self) -> tuple[int, ...]:
+        """The parameter's shape before sharding."""
+        return self._full_shape
+
+    @property
+    def placement(self) -> Placement:
+        """How tensor and expert parallelism divide the parameter."""
+        return self._placement
+
+    @property
     def key(self) -> str:
         """RNG key for codec noise, as required by the :class:`simdist.exchange.Channel` protocol."""
         return f"compression/{self.axis.name}/{self.name}"

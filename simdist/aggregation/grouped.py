@@ -26,9 +26,9 @@ _ROLE_ALIASES = {"hidden": "matrix", "vectors": "vector"}
 def _is_codec(value: Any) -> bool:
     if isinstance(value, str):
         name = parse_call("compressor or codec", value)[0]
-        if compressions._has_name(name):
+        if compressions.has_name(name):
             return False
-        if ":" not in name and not codecs._has_name(name):
+        if ":" not in name and not codecs.has_name(name):
             known = [*compressions.names(), *codecs.names()]
             raise InputError(
                 f"got {name!r}; expected a compressor or codec from `simdist list codecs`.{suggest(name, known)}"
@@ -87,19 +87,19 @@ class Grouped(Compression):
         default = "*" if "*" in self.groups else None
         return max(patterns or roles, key=lambda key: (len(key), key), default=default)
 
-    def _select(self, name: str, role: str) -> Aggregation | None:
+    def select_for_parameter(self, name: str, role: str) -> Aggregation | None:
         key = self._find_group(name, role)
         method = None if key is None else self.groups[key]
-        return None if method is None else method._select(name, role)
+        return None if method is None else method.select_for_parameter(name, role)
 
-    def _list_parts(self) -> list[Aggregation]:
+    def list_compressors(self) -> list[Aggregation]:
         return [method for method in self.groups.values() if method is not None]
 
-    def _describe(self) -> str:
-        groups = (f"{key}: {method._describe() if method else 'null'}" for key, method in self.groups.items())
+    def describe_setting(self) -> str:
+        groups = (f"{key}: {method.describe_setting() if method else 'null'}" for key, method in self.groups.items())
         return f"{{{', '.join(groups)}}}"
 
-    def _review_parameters(self, roles: Mapping[str, str], compressed: set[str]) -> list[str]:
+    def review_parameters(self, roles: Mapping[str, str], compressed: set[str]) -> list[str]:
         used = {self._find_group(name, roles[name]) for name in compressed}
         occupied = {self._find_group(name, role) for name, role in roles.items()}
         notes = []
@@ -114,34 +114,34 @@ class Grouped(Compression):
             reason = "it skips these parameters, or they are sent as factors (see optimizer.factor_codec)"
             if key not in occupied:
                 reason = "the group is empty" + ("; a tied head has the role embedding" if key == "head" else "")
-            notes.append(f"groups.{key}: {method._describe()} has no effect because {reason}")
+            notes.append(f"groups.{key}: {method.describe_setting()} has no effect because {reason}")
         return notes
 
     @property
     def step_pattern(self) -> StepPattern:
-        return reduce(StepPattern.combine, (method.step_pattern for method in self._list_parts()), StepPattern())
+        return reduce(StepPattern.combine, (method.step_pattern for method in self.list_compressors()), StepPattern())
 
     @property
     def tracks_group_mean(self) -> bool:
-        return any(method.tracks_group_mean for method in self._list_parts())
+        return any(method.tracks_group_mean for method in self.list_compressors())
 
     @property
-    def _spans_shards(self) -> bool:
-        return any(method._spans_shards for method in self._list_parts())
+    def spans_shards(self) -> bool:
+        return any(method.spans_shards for method in self.list_compressors())
 
-    def _review_slicing(self, parts: int) -> list[str]:
+    def review_slicing(self, parts: int) -> list[str]:
         return [
             note.replace("compression.replicas", f"compression.replicas.groups.{key}")
             for key, method in self.groups.items()
-            for note in (method._review_slicing(parts) if method else ())
+            for note in (method.review_slicing(parts) if method else ())
         ]
 
     def check(self, axis: str) -> None:
-        for method in self._list_parts():
+        for method in self.list_compressors():
             method.check(axis)
 
     def check_members(self, members: int) -> None:
-        for method in self._list_parts():
+        for method in self.list_compressors():
             method.check_members(members)
 
     def init(self, link: ReductionContext, x: Tensor) -> Any:
@@ -151,5 +151,5 @@ class Grouped(Compression):
         raise InputError(_WRAPPED)
 
 
-#: Reductions call the method that ``_select`` returns, which another method that wraps this one would bypass.
+#: Reductions call the result of ``select_for_parameter``, which a method that wraps this one would bypass.
 _WRAPPED = "got 'grouped' inside another method; expected it directly under compression, with that method in a group"

@@ -62,11 +62,11 @@ class MatrixView:
     @classmethod
     def from_parameter(cls, link: ReductionContext) -> MatrixView:
         """View a shard as a block of its parameter's last two dimensions."""
-        shape = link._placement.join_slices(link._full_shape or link.shape)
+        shape = link.placement.join_slices(link.full_shape or link.shape)
         sharded = link._dim - len(shape)
         splits = (
-            (link._placement.tensor_dim, link._placement.make_tensor_axis(link.worker)),
-            (sharded, link._placement.restrict_worker(link.worker).mesh.shards),
+            (link.placement.tensor_dim, link.placement.make_tensor_axis(link.worker)),
+            (sharded, link.placement.restrict_worker(link.worker).mesh.shards),
         )
         rows, columns = (
             MatrixSide(shape[side], tuple(axis for dim, axis in splits if dim == side and axis.size > 1))

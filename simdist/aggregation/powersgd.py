@@ -102,11 +102,11 @@ class PowerSGD(Compression):
         return StepPattern(2 if self.alternate else 1, self.start)
 
     @property
-    def _spans_shards(self) -> bool:
+    def spans_shards(self) -> bool:
         return self.matrices == "whole"
 
-    def _review_slicing(self, parts: int) -> list[str]:
-        if parts == 1 or self._spans_shards:
+    def review_slicing(self, parts: int) -> list[str]:
+        if parts == 1 or self.spans_shards:
             return []
         line = (
             f"compression.replicas: {self.name} factors each of the {parts} shards of a matrix on its own, so its "
@@ -116,7 +116,7 @@ class PowerSGD(Compression):
 
     def check(self, axis: str) -> None:
         super().check(axis)
-        if axis == "shards" and self._spans_shards:
+        if axis == "shards" and self.spans_shards:
             raise InputError(
                 "got matrices 'whole'; expected no such setting, because gradients are not yet sharded here"
             )
@@ -129,7 +129,7 @@ class PowerSGD(Compression):
         return self.rank <= min(m, n) and m * n > self.min_rate * sent
 
     def _view(self, link: ReductionContext) -> MatrixView:
-        return MatrixView.from_parameter(link) if self._spans_shards else MatrixView.from_shard(link)
+        return MatrixView.from_parameter(link) if self.spans_shards else MatrixView.from_shard(link)
 
     def init(self, link: ReductionContext, x: Tensor) -> Any:
         view = self._view(link)
@@ -149,7 +149,7 @@ class PowerSGD(Compression):
         length = (view.rows if is_left else view.columns).length
         drawn = normal((length, self.rank), link.worker.seed, f"powersgd/{link.name}", step=step)
         factor: Tensor = link.worker.ops.alike(drawn.to(like).expand(*view.batch, -1, -1).contiguous())
-        if is_left and link.real is not None and not self._spans_shards:
+        if is_left and link.real is not None and not self.spans_shards:
             factor = torch.where(view.flatten(link.shaped(link.real)).any(-1, keepdim=True), factor, 0)
         return factor
 
@@ -215,7 +215,7 @@ class PowerSGD(Compression):
 
     def describe_state(self, scatter: bool) -> dict[str, StateLayout]:
         layouts = super().describe_state(scatter)
-        if self._spans_shards:
+        if self.spans_shards:
             return layouts | {"left": "warm_start", "right": "warm_start", "lefts": "rows", "rights": "rows"}
         return layouts | {"left": "mean_whole" if scatter else "rows", "right": "warm_start"}
 

@@ -45,8 +45,8 @@ class TouchedRows(Compression):
 
     axes: ClassVar[tuple[Literal["replicas", "shards"], ...]] = ("replicas",)
 
-    def _select(self, name: str, role: str) -> Aggregation | None:
-        return super()._select(name, role) if role == "embedding" else None
+    def select_for_parameter(self, name: str, role: str) -> Aggregation | None:
+        return super().select_for_parameter(name, role) if role == "embedding" else None
 
     def takes(self, shape: tuple[int, ...]) -> bool:
         return len(shape) > 1

@@ -65,5 +65,5 @@ _CODECS = {
     "threshold": "simdist.codecs.threshold:Threshold",
 }
 
-codecs._declare(_CODECS)
+codecs.declare_lazily(_CODECS)
 export_lazily(__name__, [])

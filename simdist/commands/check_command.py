@@ -100,7 +100,7 @@ def check_scenario(scenario: Scenario) -> str:
     sizes = [math.prod(param.shape) for unit in task.units for param in unit.params]
     mesh = scenario.mesh
     codecs_used = ", ".join(f"{kind} {codec}" for kind, codec in scenario.codecs.items())
-    data = getattr(task, "_data", None)
+    data = getattr(task, "batches", None)
     labels, notes = data.survey(job.notes) if isinstance(data, RecordBatches) else ([], list(job.notes))
     lines = [
         f"# workers: {scenario.workers} ({mesh.shape})",

@@ -58,7 +58,7 @@ def describe_devices(scenario: Scenario, separator: str) -> str:
 
 def _describe_device(compute: ComputeSettings, separator: str) -> str:
     speed = f"{separator} mfu {compute.mfu:g}"
-    if compute._operator_model is not None:
+    if compute.operator_model is not None:
         speed = f" with {compute.software} software"
     return compute.device + speed + ("" if compute.scale is None else f" x {compute.scale:g}")
 
@@ -85,7 +85,7 @@ def _describe_method(method: Settings) -> str:
 def _describe_wire(scenario: Scenario) -> str:
     given = scenario.wire.model_dump(exclude_none=True)
     compressed = {f"compression.{axis}": getattr(scenario.compression, axis) for axis in ("replicas", "shards")}
-    given |= {key: method._describe() for key, method in compressed.items() if method is not None}
+    given |= {key: method.describe_setting() for key, method in compressed.items() if method is not None}
     return ", ".join(f"{key} {value}" for key, value in given.items())
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from simdist.commands.plan_summary import format_options
+from simdist.commands.plan_summary import describe_rejections, format_options
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
@@ -34,6 +34,8 @@ def choose_layouts(points: Mapping[str, Scenario], given: Collection[str]) -> di
         print(f"{title}: {_describe_choice(fit, configured)}")
         if scenario.workers >= _UNRELIABLE_WORKERS:
             print(f"  From {_UNRELIABLE_WORKERS} GPUs on, plans order measured layouts poorly: time a few of them.")
+        for line in describe_rejections(fit.rejected or search.rejections.reasons):
+            print(f"  {line}")
         if search.fixed:
             print(f"  Kept as you set them: {', '.join(search.fixed)}.")
     print("  Replicas and stages stay. Context parallelism and interleaved stages need `launch --shapes-only`.")

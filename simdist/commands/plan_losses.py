@@ -31,7 +31,7 @@ def import_command(points: Mapping[str, Scenario], out: Path | None, tokens: flo
     for (name, run), plan_notes in zip(runs.items(), planned, strict=True):
         title, plan = run.scenario.label or name, run.to_dict()
         days = None if tokens is None else tokens / run.recorded.global_batch * plan["step_seconds"] / SECONDS_PER_DAY
-        finder = BottleneckFinder(run.recorded._recorded, run.summary, None, run.recorded.largest_parameters)
+        finder = BottleneckFinder(run.recorded.recorded_steps, run.summary, None, run.recorded.largest_parameters)
         bottleneck = finder.find(run.scenario, run.times.replayed)
         plans[name] = {**plan, "days": days, "bottleneck": bottleneck.to_dict()}
         print(f"{title}: {_describe_result(run)}\n  {bottleneck.describe()}")

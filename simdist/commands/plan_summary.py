@@ -52,7 +52,7 @@ def summarize_plan(
             lines.append(f"  {describe_time(fit.plan, tokens)}; {fit.plan.memory.verdict}.")
             lines += [f"  {line}" for line in describe_unfused_loss(fit.plan)]
         elif fit is not None:
-            lines += describe_shortfall(plan, fit)
+            lines += [*describe_shortfall(plan, fit), *describe_rejections(fit.rejected)]
         return [*lines, f"As configured, given enough memory: {time}.", *describe_bottleneck(plan)]
     lines = [f"{time}.", *describe_bottleneck(plan), f"Memory: {needed}; {memory.verdict}."]
     lines += describe_unfused_loss(plan)
@@ -93,6 +93,11 @@ def describe_factor_padding(plan: RunEstimate) -> list[str]:
         return []
     owners = plan.scenario.mesh.shape.owners
     return [f"Slow-link bytes grow with the GPUs: as in Dion's code, matrices are padded to batches of {owners}."]
+
+
+def describe_rejections(reasons: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return a line for each reason why a search left out layouts, given the first such layout of each."""
+    return [f"Left out {format_options(settings)}: {reason}" for reason, settings in reasons.items()]
 
 
 def describe_shortfall(plan: RunEstimate, fit: MemoryFit) -> list[str]:

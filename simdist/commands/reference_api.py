@@ -14,10 +14,11 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from itertools import takewhile
 
-from simdist.commands.reference_api_names import list_documented_names
+from simdist.commands.reference_api_names import INTERNAL_MEMBERS, list_documented_names
 from simdist.commands.reference_entries import add_links
 from simdist.registry import get_doc_summary
 from simdist.scenario.schema_docs import convert_markup
+from simdist.settings import is_built_in
 
 _HEAD = """# API
 
@@ -72,16 +73,20 @@ def _render_class(cls: type, documented: dict[type, str]) -> Iterator[str]:
     """Yield a class's description and members, including those inherited from bases that have no entry."""
     bases = [base for base in cls.__mro__[1:] if base in documented]
     covered = {owner for base in bases for owner in base.__mro__}
-    owners = [one for one in cls.__mro__ if one not in covered and one.__module__.startswith("simdist.")]
+    owners = [one for one in cls.__mro__ if one not in covered and is_built_in(one)]
     if bases:
         yield f"Subclass of {_link(documented[bases[0]])}."
     description = _describe(*_find_declaration(cls.__module__, cls.__name__))
+    internal = [name for base in cls.__mro__ for name in INTERNAL_MEMBERS.get(base.__name__, "").split()]
+    description = re.sub(rf"\n- `({'|'.join(internal)})[`,].*", "", description)
     members: dict[str, str] = {}
     for owner in owners:
         module, node = _find_declaration(owner.__module__, owner.__name__)
         assert isinstance(node, ast.ClassDef)
         for member in node.body:
             name = _get_name(member)
+            if name in internal:
+                continue
             text = _describe(module, member)
             is_plain_override = not text and any(hasattr(base, name) for base in bases) and name != "__init__"
             if isinstance(member, ast.AnnAssign) and f"\n- `{name}`:" in description:

@@ -128,6 +128,32 @@ _NAMES = {
     "simdist.workloads.stages": ["Layer", "Stage", "StagePass"],
 }
 
+#: Members of documented classes that only simdist's own packages use. They are not documented, and so not released.
+INTERNAL_MEMBERS = {
+    "Aggregation": "spans_shards select_for_parameter list_compressors describe_setting "
+    "review_parameters review_slicing",
+    "Assignment": "placement map_stack",
+    "ComputeSettings": "operator_model typical_rate fuses_loss",
+    "Decoder": "describe_expert_split",
+    "FactorExchangeSettings": "encodes_factors",
+    "MeshShape": "split_axes",
+    "OrthDion": "dependent_keys",
+    "ParamSpec": "placement",
+    "Piece": "placement count_shards",
+    "Precision": "float8",
+    "Reduction": "get_compressor",
+    "ReductionContext": "full_shape placement",
+    "Registry": "declare_lazily has_name find_name",
+    "Rule": "tensor_form",
+    "RunEstimate": "recorded_steps",
+    "Scenario": "effective_accumulate_sync",
+    "Task": "expert_split label_counter",
+    "Transformers": "trace_module",
+    "Unit": "operators",
+    "Worker": "compute_pass",
+    "Workload": "list_user_functions",
+}
+
 
 def list_documented_names() -> dict[str, list[str]]:
     """Return the names by module, starting with all top-level functions and then all top-level classes."""

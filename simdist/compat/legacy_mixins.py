@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import wraps
+from functools import partial, wraps
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
@@ -119,6 +119,16 @@ def _alias_members(cls: type, names: dict[str, str]) -> None:
         setattr(cls, old, property(attrgetter(new)))
 
 
+def _restore_underscores(cls: type, names: str) -> None:
+    """Let a subclass read and assign each of these attributes with a leading underscore, as in 0.4.0."""
+
+    def assign(name: str, self: Any, value: Any) -> None:
+        setattr(self, name, value)
+
+    for name in names.split():
+        setattr(cls, f"_{name}", property(attrgetter(name), partial(assign, name)))
+
+
 def _restore_members(cls: type, mixin: type) -> None:
     for name, member in vars(mixin).items():
         if not name.startswith("__"):
@@ -194,6 +204,7 @@ RESTORED_CLASSES: dict[str, list[tuple[str, Any, Any]]] = {
     "simdist.workloads.module_adapter.param_swap": [("ModuleStateLoader", _alias_members, _LOADER_METHODS)],
     "simdist.workloads.module_adapter.probe": [("ProbeResult", _alias_members, {"sometimes": "sometimes_unreached"})],
     "simdist.workloads.workload": [
+        ("Task", _restore_underscores, "expert_split label_counter"),
         ("Unit", _restore_init, signatures.init_unit),
         ("Unit", _restore_members, LegacyUnit),
     ],

@@ -51,7 +51,7 @@ def matches_old_records_hash(run: Path, task: object, environment: Mapping[str, 
     """Return whether the records of ``task`` are those that ``run`` with this ``environment.json`` hashed."""
     from simdist.workloads.data.record_batches import RecordBatches
 
-    data = getattr(task, "_data", None)
+    data = getattr(task, "batches", None)
     if not isinstance(data, RecordBatches) or infer_initial_revision(environment) >= _REVISION:
         return False
     with suppress(Exception):  # a template may raise anything about changed records

@@ -56,6 +56,7 @@ class DIFF2(FederatedSchedule):
     """
 
     name: str = "diff2"
+    ignores_total_steps: ClassVar[bool] = False
     clients: None = None
     every: Literal[1] = 1
     weighting: Literal["uniform"] = "uniform"

@@ -57,6 +57,7 @@ class FedCurriculum(FederatedSchedule):
     """
 
     name: str = "fed_curriculum"
+    ignores_total_steps: ClassVar[bool] = False
     order: Literal["easiest", "hardest", "random"] = "easiest"
     scoring: Literal["global", "local", "both"] = "global"
     pacing: Literal["linear", "quadratic", "root", "exponential", "logarithmic", "step"] = "linear"

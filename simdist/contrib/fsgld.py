@@ -45,6 +45,7 @@ class FSGLD(FederatedSchedule):
     """
 
     name: str = "fsgld"
+    ignores_total_steps: ClassVar[bool] = False
     clients: PositiveInt = 4
     prior: NonNegativeFloat = 0.0
 

@@ -338,7 +338,7 @@ class LocalGroups:
         self.local = local
         self._groups: dict[str, list[BlockGroup]] = {}
         self._by: dict[str, list[dict[int, int]]] = {}
-        for axis in ("replicas", "shards", "workers", *mesh._split_axes):
+        for axis in ("replicas", "shards", "workers", *mesh.split_axes):
             # All blocks must use the same group order, because exchanged tensors are identified only by position.
             groups = (mesh.group(axis, worker) for worker in local)
             members = sorted({g if isinstance(g, range) else tuple(g) for g in groups}, key=lambda group: group[0])

@@ -72,7 +72,7 @@ class MetaOps(SingleWorkerOps):
 
     def __init__(self, index: int = 0, block_results: dict[Hashable, Any] | None = None) -> None:
         self._index = index
-        self._block_results = block_results
+        self.block_results = block_results
 
     def each(self, make: Callable[[int], Tensor]) -> Tensor:
         return make(self._index)
@@ -95,7 +95,7 @@ class MetaOps(SingleWorkerOps):
     def renumber(self, index: int, count: int) -> MetaOps:
         ops = type(self)(index)
         ops.offers_uniform_calls = self.offers_uniform_calls
-        ops._block_results = self._block_results
+        ops.block_results = self.block_results
         return ops
 
     def alone(self) -> MetaOps:

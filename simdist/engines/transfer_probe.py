@@ -76,7 +76,7 @@ class TransferProbe:
         self._shared = None
         if step_kind is not None:
             self._shared = SharedCalls(EventLog(0), lambda x: (SleepOp(0), self._answer(x)), self._mode, step_kind)
-        self._block_results: dict[Hashable, Any] | None = None if step_kind is None else {}
+        self.block_results: dict[Hashable, Any] | None = None if step_kind is None else {}
         self._transfers: list[Transfer] = []
         self._inboxes: dict[int, list[Message]] = defaultdict(list)
         self._waiting: dict[int, Receive] = {}
@@ -109,7 +109,7 @@ class TransferProbe:
 
     def _drive(self, mesh: MeshShape, index: int, seed: int) -> Generator[None, None, None]:
         """Answer the requests of one worker, and pause after each wave and while it waits for a message."""
-        worker = replace(make_meta_worker(mesh, index, seed), ops=PlaceholderOps(index, self._block_results))
+        worker = replace(make_meta_worker(mesh, index, seed), ops=PlaceholderOps(index, self.block_results))
         worker.ops.offers_uniform_calls = self._shared is not None
         coroutine = self._run_steps(worker)
         answers: tuple[Any, ...] | None = None

@@ -25,7 +25,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 spec = spec_from_file_location("simdist", sys.argv[2])
 spec.loader.exec_module(sys.modules.setdefault("simdist", module_from_spec(spec)))
 if sys.argv[3]:  # before any library starts a thread
-    from simdist.launcher.shapes.overlays import protect_files
+    from simdist.launcher.file_protection.overlays import protect_files
     protect_files(sys.argv[3])
 from simdist.launcher.host import main
 main()

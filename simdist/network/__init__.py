@@ -77,5 +77,5 @@ _TOPOLOGIES = {
     "wan": "simdist.network.builtin_topologies.wan:Wan",
 }
 
-topologies._declare(_TOPOLOGIES)
+topologies.declare_lazily(_TOPOLOGIES)
 export_lazily(__name__, _TOPOLOGIES.values())

@@ -17,7 +17,7 @@ from simdist.network.network import Network
 from simdist.network.placement import PlacementSettings
 from simdist.network.routing import RoutingPolicy
 from simdist.registry import Registry, to_absolute_import_path
-from simdist.settings import NonNegativeInt
+from simdist.settings import NonNegativeInt, is_built_in
 from simdist.units import Rate, Seconds
 
 #: With their threads, settings and workers. A plan asks for its network several times.
@@ -113,7 +113,7 @@ class Topology(PlacementSettings, LinkSettings, ABC):
             InputError: if a worker's host is missing or unreachable, or the topology does not support this size.
         """
         # Files and users' code may give another network for the same settings.
-        if self.has_own_links or self.trace is not None or not type(self).__module__.startswith("simdist."):
+        if self.has_own_links or self.trace is not None or not is_built_in(self):
             return self._build_network(workers)
         key = threading.get_ident(), type(self), workers, vars(self)  # networks search for their routes on demand
         for known, network in tuple(_recent_networks):

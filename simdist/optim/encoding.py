@@ -34,7 +34,7 @@ from simdist.program.interception import intercept
 from simdist.program.purity_checks import isolate_inputs
 from simdist.program.requests import Collective, Request
 from simdist.program.state_serialization import from_plain, iter_tensors, to_plain
-from simdist.settings import Settings, describe_first_error
+from simdist.settings import Settings, describe_first_error, is_built_in
 
 T = TypeVar("T")
 Batch = list[tuple[Tensor, Aggregation, ReductionContext]]
@@ -135,7 +135,7 @@ class Encoding:
         roles = {name: target.role for target in targets for name in target.stack.params}
         compressed = {link.name for _, _, link in self._iter_compressed(targets)}
         try:
-            notes = [f"compression.{note}" for note in self._method._review_parameters(roles, compressed)]
+            notes = [f"compression.{note}" for note in self._method.review_parameters(roles, compressed)]
         except InputError as error:
             raise InputError(f"compression.{error}") from None
         if not (notes or compressed):
@@ -192,8 +192,8 @@ class Encoding:
             full_shape = stack.assignment.shape
             shape = (stack.rows, *full_shape[1:])
             for name, param in stack.params.items():
-                method = self._method if self._method.whole else self._method._select(name, role)
-                if method is None or not method.takes(full_shape[-2:] if method._spans_shards else shape):
+                method = self._method if self._method.whole else self._method.select_for_parameter(name, role)
+                if method is None or not method.takes(full_shape[-2:] if method.spans_shards else shape):
                     continue
                 worker = stack.worker.labelled("grad_reduce", name, "grads")
                 real = None
@@ -224,7 +224,7 @@ class Encoding:
             plain = _select_rank(found, to_plain(initial), method, link, notes.add)
             state = _restore(initial, plain, method, link)
             got, expected = ([tuple(x.shape) for x in iter_tensors(one)] for one in (state, initial))
-            if got != expected and type(method).__module__.startswith("simdist."):  # a user's state may grow
+            if got != expected and is_built_in(method):  # a user's state may grow
                 raise InputError(f"got the shapes {got} in the compression state of {link.name!r}; expected {expected}")
             selected[param][_make_key(link)] = plain
         for note in sorted(notes):
@@ -265,7 +265,7 @@ def _select_rank(
     assert mesh.shards.index is not None
     grid = [[found[key] for key in row] for row in keys]
     states = reshard_compression_state(
-        method, False, grid, [[initial] * own.shards] * own.replicas, link._full_shape, note
+        method, False, grid, [[initial] * own.shards] * own.replicas, link.full_shape, note
     )
     return states[mesh.replicas.index][mesh.shards.index]
 

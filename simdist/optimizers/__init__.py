@@ -97,5 +97,5 @@ _METHODS = {
     "swan": "simdist.optimizers.swan:SWAN",
 }
 
-optimizers._declare(_METHODS)
+optimizers.declare_lazily(_METHODS)
 export_lazily(__name__, _METHODS.values())

@@ -96,6 +96,8 @@ class Rule(Settings, ABC):
     keeps_origin: ClassVar[bool] = False
     #: Whether the update needs the loss or its Hessian, and so :meth:`prepare_with_closure`.
     needs_closure: ClassVar[bool] = False
+    #: Whether the method never modifies its inputs, which spares copying them. A subclass must set it again.
+    leaves_inputs_unchanged: ClassVar[bool] = True
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
@@ -164,7 +166,7 @@ class Rule(Settings, ABC):
         return self.elementwise or (self.by_matrix and dim == len(shape) - 2)
 
     @property
-    def _tensor_form(self) -> TensorForm | None:
+    def tensor_form(self) -> TensorForm | None:
         """How plans update tensor-parallel slices. None leaves them as they are, which must then be elementwise."""
         return None
 

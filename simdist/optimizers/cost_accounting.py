@@ -94,11 +94,11 @@ async def apply_update(
         ProgramError: if the update modifies its inputs or uses torch's global RNG (see
             :func:`simdist.program.purity_checks.check_purity`).
     """
-    if stays_in_replica(a.rule, a._placement):
+    if stays_in_replica(a.rule, a.placement):
         worker = worker.within("shards")
     new, new_state = x, None
     if a._slices is not None and a._slices.form == "owners":
-        tensor = a._placement.make_tensor_axis(worker)
+        tensor = a.placement.make_tensor_axis(worker)
         await a._slices.exchange(tensor, x, "momentum")
         new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
         await a._slices.exchange(tensor, x, "update")

@@ -157,7 +157,7 @@ class Muon(MuonBase):
             )
 
     @property
-    def _tensor_form(self) -> TensorForm | None:
+    def tensor_form(self) -> TensorForm | None:
         return "owners"
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> MuonState:

@@ -78,7 +78,7 @@ class NorMuon(MuonBase):
         return self
 
     @property
-    def _tensor_form(self) -> TensorForm | None:
+    def tensor_form(self) -> TensorForm | None:
         return "owners"
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> NorMuonState:

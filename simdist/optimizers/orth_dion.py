@@ -95,7 +95,7 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     form: Literal["paper", "momentum"] = "paper"
 
     saved_if_changed: ClassVar[frozenset[str]] = LowRankOptimizer.saved_if_changed | {"form"}
-    _resets: ClassVar[Mapping[str, tuple[str, ...]]] = {"form": tuple(_MOMENTUM_FORM)}
+    dependent_keys: ClassVar[Mapping[str, tuple[str, ...]]] = {"form": tuple(_MOMENTUM_FORM)}
 
     @model_validator(mode="before")
     @classmethod

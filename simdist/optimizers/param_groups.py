@@ -64,9 +64,14 @@ class Assignment:
     _placement: Placement = UNSPLIT
     _slices: TensorSlices | None = None
 
+    @property
+    def placement(self) -> Placement:
+        """How tensor and expert parallelism divide the parameter."""
+        return self._placement
+
     def worker(self, worker: Worker) -> Worker:
         """Return the worker handle for the optimizer; if ``whole`` is set, it presents the matrices as unsharded."""
-        worker = self._placement.restrict_worker(worker)
+        worker = self.placement.restrict_worker(worker)
         return worker.with_whole_matrices() if self.whole else worker
 
     def count_smallest_batch(self) -> int:
@@ -89,7 +94,7 @@ class Assignment:
             stacked = torch.stack(values, dim)
         return pad_batch(stacked, dim, self.stack.count)
 
-    def _map_stack(self, like: Tensor) -> Tensor | None:
+    def map_stack(self, like: Tensor) -> Tensor | None:
         """Return a lazily allocated :meth:`joined` of zeros, if many stacked workers make each shard ``like`` large."""
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
@@ -182,7 +187,7 @@ def stacks(
     """
     groups: dict[tuple[Rule, tuple[int, ...], float, bool, int, Placement], list[str]] = {}
     for parameter in parameters:
-        placement = getattr(parameter, "_placement", UNSPLIT)
+        placement = getattr(parameter, "placement", UNSPLIT)
         shape = placement.join_slices(parameter.shape)
         chosen = rule.rule_for(parameter.role).suited(shape)
         check_parameter(chosen, shape, parameter.name, placement.restrict_mesh(mesh))
@@ -192,7 +197,7 @@ def stacks(
         override = decay_of(parameter.name)
         hidden = parameter.role == "matrix"
         decay = override if override is not None else chosen.matrix_decay if hidden else 0.0
-        if placement.tensor > 1 and chosen._tensor_form is None:
+        if placement.tensor > 1 and chosen.tensor_form is None:
             placement = Placement(experts=placement.experts)
         groups.setdefault((chosen, tuple(parameter.shape), decay, hidden, dim, placement), []).append(parameter.name)
     assignments = []
@@ -211,7 +216,7 @@ def stays_in_replica(rule: Rule, placement: Placement) -> bool:
 
     Owners in other replicas would send their results over the slower links.
     """
-    return placement != UNSPLIT and rule._tensor_form == "owners"
+    return placement != UNSPLIT and rule.tensor_form == "owners"
 
 
 def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
@@ -222,7 +227,7 @@ def move_to_front(shape: Sequence[int], dim: int) -> tuple[int, ...]:
 def _count_batch(rule: Rule, shape: tuple[int, ...], mesh: MeshShape, dim: int, placement: Placement) -> int:
     """Return the number of parameters, at least one, in a batch that gives each owner one whole matrix."""
     if placement.tensor > 1:
-        return placement.tensor * (mesh.shards if rule._tensor_form == "owners" and len(shape) == 2 else 1)
+        return placement.tensor * (mesh.shards if rule.tensor_form == "owners" and len(shape) == 2 else 1)
     size = mesh.owners
     if dim:
         size = max(1, size // prod(shape[:-2]))
@@ -273,13 +278,13 @@ def _assignment(
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
     """Replace the stack of tensor-parallel slices in ``a`` by one of whole matrices, from parameters of ``shape``."""
-    form = a.rule._tensor_form
+    form = a.rule.tensor_form
     assert form is not None
-    size = a._placement.tensor
+    size = a.placement.tensor
     if form == "owners":
         stack = _assignment(a.rule, a.parameters[::size], shape, a.stack.decay, mesh, a.stack.skips, dim).stack
     else:
-        m, n = shape[-2:] if a._placement.tensor_dim == -1 else reversed(shape[-2:])
+        m, n = shape[-2:] if a.placement.tensor_dim == -1 else reversed(shape[-2:])
         count = _padded(len(a.stack.names), size)
         stack = Stack.of(a.stack.names, (m, n), -(-m // a.stack.mesh.shards), count, a.stack.mesh, a.stack.decay)
         stack = replace(stack, keys=stack.keys * (mesh.shards if a.whole else 1), _slices=size)

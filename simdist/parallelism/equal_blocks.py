@@ -23,7 +23,7 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
     ``tensors`` and the result are each a tensor, or a dict with one for each piece. Further arguments must not affect
     the result's shapes, except for those passed by keyword.
     """
-    results = worker.ops._block_results
+    results = worker.ops.block_results
     if results is None:
         return function
 
@@ -51,7 +51,7 @@ async def share_requests(
         key, inputs: All else that the call depends on, as a hashable value and as tensors in lists. Neither they nor
             the result may contain the pieces' names.
     """
-    results = worker.ops._block_results
+    results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)
     if results is None or summary is None:
         return await run()
@@ -61,4 +61,4 @@ async def share_requests(
 
 def _describe_pieces(worker: Worker, pieces: Sequence[Piece]) -> Hashable:
     axes = worker.mesh.replicas, worker.mesh.shards, worker.mesh.workers
-    return *[(axis.name, axis.size) for axis in axes], *[(p.shape, p.rows, p.dim, p._placement) for p in pieces]
+    return *[(axis.name, axis.size) for axis in axes], *[(p.shape, p.rows, p.dim, p.placement) for p in pieces]

@@ -42,7 +42,7 @@ async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
 
 
 async def _issue(job: Job, segment: SegmentPass, purpose: str, parts: tuple[str, ...]) -> None:
-    split = job.task._expert_split
+    split = job.task.expert_split
     if split is None or segment.stretch is None:
         return
     if job.task.stretches and not job.task.stretches[segment.stretch].ends:  # once for each call of the unit

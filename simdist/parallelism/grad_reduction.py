@@ -25,6 +25,7 @@ from simdist.program import Worker, together
 from simdist.program.purity_checks import check_purity, isolate_inputs
 from simdist.program.replica_drift import measure_drift
 from simdist.program.worker import Gradients, UsageHint
+from simdist.settings import declares
 
 #: Compression state, such as error-feedback residuals, keyed by ``"axis/parameter"``.
 CompressionStates = dict[str, Any]
@@ -50,13 +51,13 @@ class Compressions:
     def _selected(self) -> dict[tuple[str, str, str], Aggregation | None]:
         return {}
 
-    def _select(self, axis: str, name: str, role: str) -> Aggregation | None:
+    def select_for_parameter(self, axis: str, name: str, role: str) -> Aggregation | None:
         """Return the method for one parameter, which is the same object in every call."""
         method = self.on(axis)
         if method is None or method.whole:
             return method
         if (axis, name, role) not in self._selected:
-            self._selected[axis, name, role] = method._select(name, role)
+            self._selected[axis, name, role] = method.select_for_parameter(name, role)
         return self._selected[axis, name, role]
 
     @property
@@ -88,12 +89,12 @@ class Reduction:
 
     def compressed(self, axis: str, piece: Piece) -> bool:
         """Return whether the gradient of ``piece`` is compressed on ``axis``."""
-        method = self.chosen._select(axis, piece.name, piece.role)
-        mesh = piece._placement.restrict_mesh(self.layout.mesh)
+        method = self.chosen.select_for_parameter(axis, piece.name, piece.role)
+        mesh = piece.placement.restrict_mesh(self.layout.mesh)
         if method is None or mesh.size(axis) == 1 or not (piece.trained and piece.reached):
             return False
-        if method._spans_shards:
-            return piece.synced and method.takes(piece._placement.join_slices(piece.full_shape)[-2:])
+        if method.spans_shards:
+            return piece.synced and method.takes(piece.placement.join_slices(piece.full_shape)[-2:])
         rows = piece.rows * (mesh.shards if axis == "shards" else 1)
         return method.takes((rows, *piece.shape[1:])) and (axis == "shards" or piece.synced)
 
@@ -109,7 +110,7 @@ class Reduction:
                 for axis in ("shards", "replicas"):
                     if self.compressed(axis, piece):
                         link = self._link(axis, piece, worker, 0, like[piece.name])
-                        method = self._method(axis, piece)
+                        method = self.get_compressor(axis, piece)
                         memories[f"{axis}/{piece.name}"] = method.init(link, self._zeros(link, like))
         return memories
 
@@ -262,7 +263,7 @@ class Reduction:
 
     def _slices(self, buffer: tuple[Piece, ...], flat: Tensor) -> dict[Piece, Tensor]:
         """Split a materialized flat buffer into one ``[..., shards, rows, ...]`` tensor per parameter."""
-        chunks = flat.unflatten(-1, (buffer[0]._count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
+        chunks = flat.unflatten(-1, (buffer[0].count_shards(self.layout.mesh), -1)).split([p.size for p in buffer], -1)
         return {p: p.local(x) for p, x in zip(buffer, chunks, strict=True)}
 
     async def _compress(
@@ -277,7 +278,7 @@ class Reduction:
         """Return the mean gradients and add the states to ``new``. The groups' methods run concurrently."""
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
-            groups.setdefault(id(self._method(axis, piece)), {})[piece] = x
+            groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x
         calls = [self._compress_group(axis, group, memories, new, worker, step) for group in groups.values()]
         results = await together(*calls) if len(calls) > 1 else [await call for call in calls]
         return {name: mean for means in results for name, mean in means.items()}
@@ -299,9 +300,9 @@ class Reduction:
             return {piece.name: x for piece, x in gradients.items()}
         if axis == "replicas":
             worker = self.layout.narrow_scope(worker, (piece.name for piece in gradients))
-        method = self._method(axis, next(iter(gradients)))
+        method = self.get_compressor(axis, next(iter(gradients)))
         combine = partial(self._combine, axis, gradients, states, worker, step)
-        if type(method).__module__.startswith("simdist."):  # a user's class may treat parameters by name
+        if declares(method, "ignores_parameter_names"):
             rates = [self.lr(piece.name, step) if step else 0.0 for piece in gradients]
             shares = [self.chosen._row_shares.get(piece.name) for piece in gradients]
             call = id(method), axis, worker.mesh.workers.label.purpose, step, *rates, *shares
@@ -315,7 +316,7 @@ class Reduction:
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
         """Return the mean and the new state of each gradient, given its state ``before``."""
-        method = self._method(axis, next(iter(gradients)))
+        method = self.get_compressor(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
         (named, states), shared = isolate_inputs(method, (named, dict(zip(named, before, strict=True))))
@@ -326,7 +327,7 @@ class Reduction:
 
     def _real_rows(self, piece: Piece, like: Tensor) -> Tensor | None:
         """Return a ``[shards, rows]`` mask of the non-padding rows, or None if there is no padding."""
-        shards = piece._count_shards(self.layout.mesh)
+        shards = piece.count_shards(self.layout.mesh)
         if piece.rows * shards == piece.shape[0]:
             return None
         rows = torch.arange(shards * piece.rows, device=like.device)
@@ -352,8 +353,8 @@ class Reduction:
         local_mask: Tensor = piece._get_shard_axis(worker).share(mask, -2).squeeze(-2)
         return local_mask
 
-    def _method(self, axis: str, piece: Piece) -> Aggregation:
-        method = self.chosen._select(axis, piece.name, piece.role)
+    def get_compressor(self, axis: str, piece: Piece) -> Aggregation:
+        method = self.chosen.select_for_parameter(axis, piece.name, piece.role)
         assert method is not None
         return method
 
@@ -363,7 +364,7 @@ class Reduction:
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas
         lr = self.lr(piece.name, step) if step else 0.0
         real = None if like is None else self._real(axis, piece, worker, like)
-        origin = piece.full_shape, piece.dim, piece._placement, piece.role, self.chosen._row_shares.get(piece.name, 1.0)
+        origin = piece.full_shape, piece.dim, piece.placement, piece.role, self.chosen._row_shares.get(piece.name, 1.0)
         return ReductionContext(on, named, piece.name, piece.local_shape, axis == "shards", step, lr, real, *origin)
 
     async def audit(self, memories: CompressionStates, worker: Worker) -> None:
@@ -372,7 +373,7 @@ class Reduction:
         for key, state in memories.items():
             axis, _, name = key.partition("/")
             link = self._link(axis, pieces[name], worker, 0)
-            for part, x in self._method(axis, pieces[name]).memory(state, link).items():
+            for part, x in self.get_compressor(axis, pieces[name]).memory(state, link).items():
                 # The state covers the local shard on the replica axis, and the full tensor on the shard axis.
                 norm, drift = await measure_drift(worker, x, over="workers" if link.scatter else "replicas", dims=1)
                 worker.observe(matrix=name, **{f"{axis}_{part}_norm": norm, f"{axis}_{part}_drift": drift})

@@ -108,5 +108,5 @@ async def _simulate_pass(replica: Replica, worker: Worker, scales: CostScales) -
         operators += [segment.backward_operators, recomputed]
     numel = sum(unit.numel for unit in replica.layout.units)
     traffic = 3 * numel * getattr(torch, job.computes_in).itemsize
-    await worker._compute_pass(flops, "forward and backward", traffic, job.computes_in, add_operators(operators))
+    await worker.compute_pass(flops, "forward and backward", traffic, job.computes_in, add_operators(operators))
     await worker.compute(3.0 * numel, "sums", memory_bytes=traffic, work="elementwise", kernels=2)

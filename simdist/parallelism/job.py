@@ -256,7 +256,7 @@ class Job:
         # Collectives within a replica that wait for the other replicas would hold up those of the backward pass.
         method = self.compressions.replicas
         is_divided = self.mesh.shards > 1 or self.task.tensor_split is not None
-        return self.gradient_sync or ("once" if method and method._spans_shards and is_divided else None)
+        return self.gradient_sync or ("once" if method and method.spans_shards and is_divided else None)
 
     def decay_of(self, name: str) -> float | None:
         """Return the weight decay that ``weight_decay_groups`` assigns to a parameter, or None without a match."""
@@ -340,7 +340,7 @@ class Job:
             for part, count in ((segment.forward_operators, forward), (segment.backward_operators, backward))
         )
         if flops:
-            await worker.labelled(what)._compute_pass(flops, what, 0.0, self.computes_in, operators)
+            await worker.labelled(what).compute_pass(flops, what, 0.0, self.computes_in, operators)
 
     def evaluates(self, step: int) -> bool:
         """Return whether validation runs after ``step`` (1 to ``steps``)."""

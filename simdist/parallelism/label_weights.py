@@ -52,7 +52,7 @@ async def weigh_labels(
     Args:
         owner: The worker whose batches this one trains on, if not its own.
     """
-    if (counter := job.task._label_counter) is None or job.privacy is not None:
+    if (counter := job.task.label_counter) is None or job.privacy is not None:
         return LabelWeights()
     counts: dict[int, dict[int, int]] = {}
 

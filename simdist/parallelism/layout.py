@@ -180,11 +180,11 @@ class Layout:
     def _piece(self, param: ParamSpec) -> Piece:
         dim = self._dims.get(param.name, 0)
         shape = move_to_front(param.shape, dim)
-        rows = -(-shape[0] // param._placement.restrict_mesh(self.mesh).shards)
+        rows = -(-shape[0] // param.placement.restrict_mesh(self.mesh).shards)
         wire: Wire | None = "vectors" if self.vectors_apart and len(param.shape) == 1 else None
         synced = not self._own_sync.get(param.name, False)
         return Piece(
-            param.name, shape, rows, synced, wire, param.trained, param.reached, dim, param._placement, param.role
+            param.name, shape, rows, synced, wire, param.trained, param.reached, dim, param.placement, param.role
         )
 
     def shard(self, full: Values, worker: Worker) -> Values:
@@ -202,7 +202,7 @@ class Layout:
             if x.is_cpu and shards.index is not None and self.is_large((piece,)):
                 chunk = piece._select_chunk(x, shards.index)
             else:
-                chunk = shards.share(piece.chunks(x, piece._count_shards(self.mesh)), -2).squeeze(-2)
+                chunk = shards.share(piece.chunks(x, piece.count_shards(self.mesh)), -2).squeeze(-2)
             local[piece.name] = piece.local(chunk)
         return local
 
@@ -219,7 +219,7 @@ class Layout:
         stacks = []
         targets: Values = {}
         for assignment in self.assignments:
-            mapped = assignment._map_stack(local[assignment.parameters[0]])
+            mapped = assignment.map_stack(local[assignment.parameters[0]])
             if mapped is None:
                 stacks.append(assignment.joined(local))
             else:
@@ -264,7 +264,7 @@ class Layout:
     def _unpack(self, group: tuple[Piece, ...], whole: Tensor | Sequence[Sequence[Tensor]]) -> Values:
         if isinstance(whole, Sequence):
             return {p.name: p.whole(torch.stack(parts)) for p, *parts in zip(group, *whole, strict=True)}
-        chunks = whole.unflatten(-1, (group[0]._count_shards(self.mesh), -1)).split([p.size for p in group], -1)
+        chunks = whole.unflatten(-1, (group[0].count_shards(self.mesh), -1)).split([p.size for p in group], -1)
         return {p.name: p.whole(x) for p, x in zip(group, chunks, strict=True)}
 
     @property
@@ -283,7 +283,7 @@ class Layout:
         Args:
             dtype: If given, the buffer is cast to this dtype.
         """
-        shards = buffer[0]._count_shards(self.mesh)
+        shards = buffer[0].count_shards(self.mesh)
         first = gradients[buffer[0].name]
         if first.is_cpu and self.is_large(buffer):
             shape = (*first.shape[: -len(buffer[0].shape)], shards * sum(p.size for p in buffer))
@@ -362,9 +362,9 @@ def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
     """Return the nonempty groups, split so that the same workers shard all pieces of each."""
     return tuple(
-        tuple(p for p in group if p._placement.experts == size)
+        tuple(p for p in group if p.placement.experts == size)
         for group in groups
-        for size in sorted({p._placement.experts for p in group})
+        for size in sorted({p.placement.experts for p in group})
     )
 
 

@@ -109,7 +109,7 @@ class _UnitElements(NamedTuple):
 def _count_elements(unit: UnitLayout, layout: Layout) -> _UnitElements:
     params = grads = gathered = grad_shards = local_grads = 0.0
     for piece in unit.pieces:
-        shards = piece._count_shards(layout.mesh)
+        shards = piece.count_shards(layout.mesh)
         params += shards * piece.size
         gathered += shards * piece.size if shards > 1 else 0
         if piece.trained and piece.reached:

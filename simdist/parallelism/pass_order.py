@@ -86,7 +86,7 @@ def sequential_segments(units: Sequence[Unit]) -> tuple[ForwardSegment, ...]:
 
 def _describe_call(unit: Unit, calls: int) -> ForwardSegment:
     """Return one of the ``calls`` equal calls of a unit as one segment."""
-    forward, backward = (operators and operators.scale(1 / calls) for operators in unit._operators)
+    forward, backward = (operators and operators.scale(1 / calls) for operators in unit.operators)
     segment = ForwardSegment(unit.name, unit.forward_flops / calls, unit.backward_flops / calls)
     return segment._replace(forward_operators=forward, backward_operators=backward)
 
@@ -191,7 +191,7 @@ async def compute_forward(worker: Worker, segment: SegmentPass, format: MatmulDt
     forward = worker.labelled("forward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
     dtype = _select_matmul_dtype(segment, format, float8)
-    await forward._compute_pass(segment.forward_flops, "forward", weights, dtype, segment.forward_operators)
+    await forward.compute_pass(segment.forward_flops, "forward", weights, dtype, segment.forward_operators)
 
 
 async def compute_backward(
@@ -206,13 +206,13 @@ async def compute_backward(
     backward = worker.labelled("backward", segment.unit.name)
     weights = segment.weights * _itemsize(format)
     dtype = _select_matmul_dtype(segment, format, float8)
-    gradients = backward._compute_pass(
+    gradients = backward.compute_pass(
         segment.backward_flops, "backward", 2 * weights, dtype, segment.backward_operators
     )
     flops, operators = describe_recomputation(segment, checkpointing)
     if getattr(segment.unit.again, checkpointing) and not segment.unit.root and (flops or weights):
         # Issue both in one wave, so that overlap scheduling treats them as a single pass.
-        await together(backward._compute_pass(flops, "forward", weights, dtype, operators), gradients)
+        await together(backward.compute_pass(flops, "forward", weights, dtype, operators), gradients)
     else:
         await gradients
 

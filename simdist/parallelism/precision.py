@@ -27,6 +27,11 @@ class Precision:
     reduce: torch.dtype | None = None
     _float8: bool = False
 
+    @property
+    def float8(self) -> bool:
+        """Whether matmuls are timed in float8."""
+        return self._float8
+
     def computing(self, x: Tensor) -> Tensor:
         """Cast a floating-point tensor to the compute dtype. Other tensors are returned unchanged."""
         return x if self.compute is None or not x.is_floating_point() else x.to(self.compute)

@@ -28,7 +28,7 @@ from simdist.parallelism.buffer_sync import broadcast_modified_params, synchroni
 from simdist.parallelism.grad_clipping import clip_gradients
 from simdist.parallelism.grad_reduction import CompressionStates, PendingReduction, Reduction
 from simdist.parallelism.job import Job
-from simdist.parallelism.label_weights import weigh_labels
+from simdist.parallelism.label_weights import LabelWeights, weigh_labels
 from simdist.parallelism.layout import Layout, Values
 from simdist.parallelism.local_step import GradientHook as GradientHook
 from simdist.parallelism.local_step import GradientRule, GradientTransform, apply_rules
@@ -43,8 +43,9 @@ from simdist.program.forward_segment import CostScales
 from simdist.program.objective import MicroBatch, MicroBatchResult, Objective
 from simdist.program.offers import differentiate, uniform
 from simdist.program.program import Donation, Report
-from simdist.program.repeats import RepeatedLoop
+from simdist.program.repeats import repeat_each
 from simdist.program.worker import Gradients
+from simdist.settings import is_built_in
 
 if TYPE_CHECKING:
     from simdist.workloads.workload import Task
@@ -241,67 +242,14 @@ class Replica(ReplicaEvaluation):
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None
     ) -> tuple[WorkerState, Values, list[Any]]:
         """Return the state after forward and backward, the reduced gradient shards and the deferred losses."""
-        job = self.job
-        local = self.local(state, state.params)
-        reduced: Values = {}
-        losses: list[Any] = []
-        memories = state.memories
-        buffers = state.buffers
-        for transform in job.transforms:
+        for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
-        weights = await weigh_labels(job, worker, step, data_shard)
-        is_regular = type(self) is Replica and job.task.scale_costs is None  # an override may treat each differently
-        rounds = RepeatedLoop(worker, is_regular and job.sync_every)
-        resident: dict[str, Any] = {}
-        reducer = self
-        for micros in job.rounds:
-            remaining = job.accumulate - micros[0]
-            if await rounds.skips(remaining - job.defers_replica_sync, (memories, buffers)):
-                losses.append(losses[-1])
-                continue
-            if job.defers_replica_sync:
-                reducer = copy(self)
-                deferred = self.reduction.deferred or remaining > 1
-                reducer.reduction = replace(self.reduction, deferred=deferred, accumulated=reduced)
-                reduced = {}
-            buffers = await self._broadcast_buffers(worker, buffers)
-            gradients: Gradients | None = None
-            unreduced = RepeatedLoop(worker, is_regular)
-            for micro in micros:
-                if await unreduced.skips(micros[-1] - micro):
-                    continue
-                scales = job.batch_costs.select(worker, step, micro, data_shard)
-                scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
-                full = await self.forward(worker, local, **scaled, **resident)
-                if self.layout.keeps_params and not resident:
-                    modified = {piece.name for piece in self.bounded}
-                    resident["resident"] = {name: x for name, x in full.items() if name not in modified}
-                if gradients is None:
-                    # Parameters do not change until the update, so the first gather serves all micro-batches.
-                    mutable_params = {piece.name: full[piece.name] for piece in self.bounded}
-                    objective = weights.apply(job.objective(step, micros, data_shard, counts_unlabeled=True))
-                    gradients = await differentiate(worker, objective, full, {**buffers, **mutable_params})
-                    packed = self.packed(gradients, worker)
-                    gradients.release()
-                    losses.append(gradients.loss())
-                del full
-                for _ in range(sum(one.extra_backward_passes for one in job.transforms)):
-                    await self.backward(worker, local, {}, memories, step, **scaled)
-                last = micro == micros[-1]
-                gradient_shards, new_memories = await reducer.backward(
-                    worker, local, packed if last else {}, memories, step, **scaled
-                )
-                memories = {**memories, **new_memories}
-                reduced = {name: reduced[name] + x if name in reduced else x for name, x in gradient_shards.items()}
-                del gradient_shards
-            assert gradients is not None
-            if buffers or self.bounded:
-                after = gradients.buffers()
-                buffers = {name: after[name] for name in buffers}
-                local = {**local, **await self.kept(worker, local, mutable_params, after)}
+        weights = await weigh_labels(self.job, worker, step, data_shard)
+        passes = _StepPasses(self, worker, state, step, data_shard, weights)
+        losses = await passes.run()
         if self.bounded:
-            state = state._replace(params=self.layout.stack(local))
-        return state._replace(memories=memories, buffers=buffers), reduced, losses
+            state = state._replace(params=self.layout.stack(passes.local))
+        return state._replace(memories=passes.memories, buffers=passes.buffers), passes.reduced, losses
 
     async def _run_stage(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
@@ -343,7 +291,7 @@ class Replica(ReplicaEvaluation):
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if resident is None else ():
                 full |= await self.layout.gather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision._float8)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision.float8)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
         for unit in self.layout.units:
             if any(piece.name not in full for piece in unit.pieces):
@@ -378,7 +326,7 @@ class Replica(ReplicaEvaluation):
                 await self.layout.regather(needed, local, worker.labelled("param_gather", needed.name, "params"))
             if segment.runs and computes:
                 await compute_backward(
-                    worker, segment, self.job.computes_in, self.job.activation_checkpointing, self.job.precision._float8
+                    worker, segment, self.job.computes_in, self.job.activation_checkpointing, self.job.precision.float8
                 )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)
             if not (segment.completes and packed):
@@ -415,6 +363,97 @@ class Replica(ReplicaEvaluation):
     ) -> tuple[list[Tensor], list[Any]]:
         """Update all stacks of same-shape parameters concurrently; return new parameters and optimizer states."""
         return await update_stacks(self.job, self.layout, worker, state, reduced, reached, step, self.donation, closure)
+
+
+class _StepPasses:
+    """The forward and backward passes of one step, over all of its micro-batches.
+
+    Attributes:
+        local: The parameter shards, which change only if forward modifies parameters in place.
+        reduced: The sum of the reduced gradient shards so far.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        worker: Worker,
+        state: WorkerState,
+        step: int,
+        data_shard: int | None,
+        weights: LabelWeights,
+    ) -> None:
+        self.local = replica.local(state, state.params)
+        self.reduced: Values = {}
+        self.memories = state.memories
+        self.buffers = state.buffers
+        self._replica = replica
+        self._worker = worker
+        self._step = step
+        self._data_shard = data_shard
+        self._weights = weights
+        self._resident: dict[str, Any] = {}
+        # A subclass may treat each micro-batch differently.
+        self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
+
+    async def run(self) -> list[Any]:
+        """Run every round of micro-batches that ends in a reduction, and return the deferred loss of each."""
+        job = self._replica.job
+        return await repeat_each(
+            self._worker,
+            job.rounds,
+            self._run_round,
+            is_regular=self._is_regular and job.sync_every,
+            last_differs=job.defers_replica_sync,
+            get_state=lambda: (self.memories, self.buffers),
+        )
+
+    async def _run_round(self, micros: Sequence[int]) -> Any:
+        replica = self._replica
+        self._reducer = replica
+        if replica.job.defers_replica_sync:
+            deferred = replica.reduction.deferred or micros[-1] + 1 < replica.job.accumulate
+            self._reducer = copy(replica)
+            self._reducer.reduction = replace(replica.reduction, deferred=deferred, accumulated=self.reduced)
+            self.reduced = {}
+        self.buffers = await replica._broadcast_buffers(self._worker, self.buffers)
+        run = partial(self._run_micro_batch, micros)
+        await repeat_each(self._worker, micros, run, is_regular=self._is_regular, last_differs=True)
+        if self.buffers or replica.bounded:
+            after = self._gradients.buffers()
+            self.buffers = {name: after[name] for name in self.buffers}
+            self.local = self.local | await replica.kept(self._worker, self.local, self._mutable_params, after)
+        return self._loss
+
+    async def _run_micro_batch(self, micros: Sequence[int], micro: int) -> None:
+        replica = self._replica
+        worker = self._worker
+        scales = replica.job.batch_costs.select(worker, self._step, micro, self._data_shard)
+        scaled: dict[str, Any] = {"scales": scales} if scales else {}  # an override may lack the argument
+        full = await replica.forward(worker, self.local, **scaled, **self._resident)
+        if replica.layout.keeps_params and not self._resident:
+            modified = {piece.name for piece in replica.bounded}
+            self._resident["resident"] = {name: x for name, x in full.items() if name not in modified}
+        if micro == micros[0]:
+            # Parameters do not change until the update, so the first gather serves all micro-batches.
+            await self._differentiate(micros, full)
+        del full
+        for _ in range(sum(one.extra_backward_passes for one in replica.job.transforms)):
+            await replica.backward(worker, self.local, {}, self.memories, self._step, **scaled)
+        packed = self._packed if micro == micros[-1] else {}
+        shards, memories = await self._reducer.backward(worker, self.local, packed, self.memories, self._step, **scaled)
+        self.memories = {**self.memories, **memories}
+        self.reduced = {name: self.reduced[name] + x if name in self.reduced else x for name, x in shards.items()}
+
+    async def _differentiate(self, micros: Sequence[int], full: Values) -> None:
+        replica = self._replica
+        self._mutable_params = {piece.name: full[piece.name] for piece in replica.bounded}
+        objective = self._weights.apply(
+            replica.job.objective(self._step, micros, self._data_shard, counts_unlabeled=True)
+        )
+        self._gradients = await differentiate(self._worker, objective, full, {**self.buffers, **self._mutable_params})
+        self._packed = replica.packed(self._gradients, self._worker)
+        self._gradients.release()
+        self._loss = self._gradients.loss()
 
 
 async def update_stacks(

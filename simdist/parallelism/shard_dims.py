@@ -40,9 +40,9 @@ def select_shard_dims(job: Job, only_experts: bool = False) -> dict[str, int]:
     tied = {param.name for stage in job.stages for param, _ in stage.lent}
     dims = {}
     for param in _list_params(job):
-        if only_experts and param._placement.experts == 1:
+        if only_experts and param.placement.experts == 1:
             continue
-        shards = param._placement.restrict_mesh(job.mesh).shards
+        shards = param.placement.restrict_mesh(job.mesh).shards
         shape = tuple(param.shape)
         if len(shape) < 2 or shape[0] % shards == 0 or param.name in tied:
             continue
@@ -82,11 +82,11 @@ def describe_padding(job: Job) -> Iterator[str]:
 
 
 def _count_real(param: ParamSpec) -> int:
-    return param._placement.experts * prod(param.shape)
+    return param.placement.experts * prod(param.shape)
 
 
 def _count_stored(param: ParamSpec, dims: Mapping[str, int], shards: int) -> int:
-    parts = param._placement.experts
+    parts = param.placement.experts
     return parts * count_padded(param.shape, dims.get(param.name, 0), shards // parts)
 
 

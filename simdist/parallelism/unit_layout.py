@@ -42,6 +42,11 @@ class Piece:
     _placement: Placement = UNSPLIT
     role: str = "matrix"
 
+    @property
+    def placement(self) -> Placement:
+        """How tensor and expert parallelism divide the parameter."""
+        return self._placement
+
     def __hash__(self) -> int:
         return hash(self.name)  # buffers are keys of dicts in every step
 
@@ -60,13 +65,13 @@ class Piece:
         """Shape of one shard, including padding."""
         return (self.rows, *self.shape[1:])
 
-    def _count_shards(self, mesh: MeshShape) -> int:
+    def count_shards(self, mesh: MeshShape) -> int:
         """Return the number of workers of a replica that gather the parameter together."""
-        return mesh.shards // self._placement.experts
+        return mesh.shards // self.placement.experts
 
     def _get_shard_axis(self, worker: Worker) -> Axis:
         """Return the axis of those workers."""
-        return self._placement.restrict_worker(worker).mesh.shards
+        return self.placement.restrict_worker(worker).mesh.shards
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
         """Split a full parameter ``[..., *full_shape]`` into zero-padded flat chunks ``[..., shards, size]``."""

@@ -109,11 +109,11 @@ class RunEstimate:
 
     @cached_property
     def _columns(self) -> Mapping[str, Sequence[float]]:
-        """The time columns of ``times``. :func:`plan` sets them, like ``_recorded``, without computing that field."""
+        """The time columns of ``times``. :func:`plan` sets them without computing that field."""
         return {name: [getattr(timing, name) for timing in self.times] for name in TIME_COLUMNS}
 
     @cached_property
-    def _recorded(self) -> RecordedSteps:
+    def recorded_steps(self) -> RecordedSteps:
         return open_recording(self.recording)
 
     @property
@@ -136,7 +136,7 @@ class RunEstimate:
         return self._find_bottleneck()
 
     def _find_bottleneck(self, shared: SharedResults | None = None) -> Bottleneck:
-        finder = BottleneckFinder(self._recorded, largest_parameters=self.largest_parameters)
+        finder = BottleneckFinder(self.recorded_steps, largest_parameters=self.largest_parameters)
         return finder.find(self.scenario, vars(self).get("_replayed"), shared)
 
     @cached_property
@@ -203,7 +203,9 @@ class RunEstimate:
     @cached_property
     def utilisation(self) -> float:
         """The fraction of step time that workers spend in the model's forward and backward passes."""
-        useful = self._recorded.sum_useful_seconds(build_compute(self.scenario), self.scenario.mesh.shape) / self.steps
+        useful = (
+            self.recorded_steps.sum_useful_seconds(build_compute(self.scenario), self.scenario.mesh.shape) / self.steps
+        )
         return useful / self.step_seconds if self.step_seconds else 0.0
 
     def _count_ops(self) -> Iterator[tuple[Op, int]]:
@@ -276,7 +278,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
     if job.stages:
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
-    parameters = sum(math.prod(param.shape) * param._placement.experts for unit in task.units for param in unit.params)
+    parameters = sum(math.prod(param.shape) * param.placement.experts for unit in task.units for param in unit.params)
     if task.tensor_split:  # the task is only one worker's part
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
     notes = (*job.notes, *notes, *list_expert_parallel_notes(scenario))
@@ -299,7 +301,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         held=held,
         unfused_loss_bytes=unfused,
     )
-    return replace_lazily(estimate, _columns=replayed.columns, _recorded=recorded, _replayed=replayed)
+    return replace_lazily(estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed)
 
 
 def _count_slow_link_bytes(scenario: Scenario, replayed: Replay) -> float | None:

@@ -24,7 +24,7 @@ def build_expert_parallel_task(scenario: Scenario) -> Task:
     if isinstance(workload, Decoder) and type(workload).build is Decoder.build:
         return DecoderTask(workload, None, scenario.seed, scenario.torch_dtype, META, _experts=size)
     if isinstance(workload, Transformers) and type(workload).build is Transformers.build:
-        return workload._trace(scenario.seed, scenario.torch_dtype, size)
+        return workload.trace_module(scenario.seed, scenario.torch_dtype, size)
     raise InputError(
         f"mesh.experts: got {size} with workload {workload.name!r}, which has no expert-parallel layout; expected 1, "
         "a Hugging Face mixture of experts, or a preset such as qwen3-30b-a3b with your model's sizes. `simdist "

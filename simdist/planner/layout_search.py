@@ -11,28 +11,34 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterable
 from typing import Any
 
-from simdist.errors import InputError
 from simdist.planner.candidates import BASELINE
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.memory_fit import (
     MemoryFit,
     MemoryProbe,
+    PassEstimator,
+    Rejections,
     change_plan,
     describe_fit,
     fits_any_loss,
+    fits_unfused_loss,
     has_room,
     plan_in_memory,
     probe_memory,
     rank_fit,
-    vary_passes,
 )
 from simdist.planner.model_scenarios import vary_scenario
-from simdist.planner.pass_layouts import list_all_layouts
+from simdist.planner.pass_layouts import (
+    PassLayout,
+    bound_blocked_seconds,
+    bound_step_seconds,
+    get_pass_layout,
+    list_all_layouts,
+)
 from simdist.planner.step_range import get_server_size
 from simdist.runs.batch_split import list_worker_speeds
 from simdist.runs.one_site import measure_site_speed, select_sites
@@ -56,16 +62,18 @@ class LayoutSearch:
 
     Attributes:
         fixed: the keys that the search leaves as they are in ``scenario``.
+        rejections: the layouts that could not be planned.
     """
 
     def __init__(self, scenario: Scenario, given: Collection[str], simulators: SimulatorCache) -> None:
         self.fixed = tuple(key for key in _OPTIONAL_KEYS if key in given or _is_changed(scenario, key))
         # The shares of unequal GPUs are whole examples of the batch per worker, which a tensor size would change.
         self._has_shares = any(group.batch_share < 1 for group in scenario.compute.groups)
+        self.rejections = Rejections()
         self._simulators = simulators
         # A few percent of speed must not make a working layout depend on the guess that the loss is fused.
         is_named = "compute.software" in given or _is_changed(scenario, "compute.software")
-        is_guessed = scenario.compute._fuses_loss and not is_named
+        is_guessed = scenario.compute.fuses_loss and not is_named
         self._any_loss = is_guessed and fits_any_loss(probe_memory(scenario, simulators), simulators)
         self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
 
@@ -82,7 +90,8 @@ class LayoutSearch:
 
     def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""
-        with suppress(InputError):  # a setting needs the other replicas, or the method does not support the layout
+        # If a setting needs the other replicas, or the method rejects the shared layout, it gets a search of its own.
+        with self.rejections.record({}):
             replica = _select_replica(scenario)
             pending = list(self._rank_once(replica))
             has_refitted = False
@@ -127,7 +136,7 @@ class LayoutSearch:
             for tensor in self._list_tensor_sizes(scenario):
                 before = _find_least_seconds(found)
                 found += self._time_expert_sizes(scenario, tensor, before)
-                # Each further split adds blocking transfers, so after one without gain, only its memory could pay.
+                # Each split adds blocking transfers. Stop once a larger size is no faster, unless memory is short.
                 is_short_of_memory = all("activation_checkpointing" in fit.settings for fit in found)
                 if tensor > 1 and not is_short_of_memory and _find_least_seconds(found) * MIN_GAIN > before:
                     break
@@ -155,7 +164,7 @@ class LayoutSearch:
         for experts in reversed(self._list_expert_sizes(scenario, tensor)):
             mesh = _describe_mesh(scenario, tensor, experts)
             before = _find_least_seconds(found)
-            with suppress(InputError):  # the model or method does not support this mesh
+            with self.rejections.record(mesh):
                 found += self._time_mesh(scenario, mesh, min(before, to_beat) / MIN_GAIN)
                 if tensor > 1 or (found and _find_least_seconds(found) == before):
                     break
@@ -168,9 +177,45 @@ class LayoutSearch:
         probe = probe_memory(override(scenario, {**mesh, "steps": 1}), self._simulators)
         if state is not None:
             probe = probe._replace(held=state.held, ops=state.ops)
-        layouts = list_all_layouts(probe.scenario, self.fixed)
-        fits = vary_passes(scenario, mesh, probe, layouts, self._simulators, limit, self._any_loss)
-        return [fit for fit in fits if fit.plan]
+        estimator = PassEstimator(scenario, mesh, probe, self._simulators)
+        is_pipeline = scenario.mesh.stages > 1
+        blocked = bound_blocked_seconds(probe.scenario, probe.ops, self._simulators.get(probe.scenario))
+        found: dict[PassLayout, MemoryFit] = {}
+        too_slow: list[PassLayout] = []
+        max_batch = math.inf
+        for layout in list_all_layouts(probe.scenario, self.fixed):
+            mode = layout.checkpointing
+            rivals = [*too_slow, *(one for one in found if one.sends_no_more(layout))]
+            if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
+                continue
+            if layout.batch > max_batch or _has_too_many_activations(probe, layout):
+                continue
+            with self.rejections.record(estimator.describe(layout)):
+                changed, job, memory = estimator.estimate_memory(layout)
+                least = _find_least_seconds(found.values())
+                if blocked + bound_step_seconds(changed, job, mode) >= min(limit, least):
+                    too_slow.append(layout)
+                    continue
+                if not has_room(memory, SAFETY_MARGIN, mode):
+                    continue
+                if self._any_loss and not fits_unfused_loss(
+                    probe._replace(scenario=changed), job, self._simulators, mode
+                ):
+                    continue
+                if (fit := estimator.plan(layout)).plan:
+                    # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.
+                    if is_pipeline and fit.plan.step_seconds > least and layout.batch > (batch := [*found][-1].batch):
+                        max_batch = batch
+                    found[layout] = fit
+        return list(found.values())
+
+
+def _has_too_many_activations(probe: MemoryProbe, layout: PassLayout) -> bool:
+    """Return whether a micro-batch is too large by its saved activations alone, which spares building its model."""
+    memory = probe.memory
+    ratio = layout.batch / get_pass_layout(probe.scenario).batch / probe.scenario.mesh.stages
+    saved = ratio * memory.peak(layout.checkpointing).activations
+    return SAFETY_MARGIN * (sum(memory.held.values()) + saved) > (memory.device or math.inf)
 
 
 def explain_fixed_layout(scenario: Scenario, knows_activations: bool) -> str | None:
@@ -216,7 +261,7 @@ def _is_changed(scenario: Scenario, key: str) -> bool:
     return bool(value != default)
 
 
-def _find_least_seconds(fits: list[MemoryFit]) -> float:
+def _find_least_seconds(fits: Iterable[MemoryFit]) -> float:
     return min((fit.plan.step_seconds for fit in fits if fit.plan), default=math.inf)
 
 

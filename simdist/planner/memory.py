@@ -180,7 +180,7 @@ def estimate_unfused_loss_bytes(
     scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> float | None:
     """Return the reserved bytes with PyTorch's own cross-entropy, or None if the scenario already assumes it."""
-    if not scenario.compute._fuses_loss:
+    if not scenario.compute.fuses_loss:
         return None
     eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
     return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
@@ -201,7 +201,7 @@ def estimate_memory(
     footprints = cache(partial(_measure_for, scenario, measure, working))
     chosen = scenario.activation_checkpointing
     ahead = scenario.overlap.gathered_ahead
-    reduces_last = scenario._accumulate_sync == "last"
+    reduces_last = scenario.effective_accumulate_sync == "last"
     update = _peak_optimizer_bytes(ops)
 
     def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
@@ -245,7 +245,7 @@ def _measure_for(
     scenario: Scenario, measure: FootprintFn, dtype: torch.dtype, mode: Checkpointing
 ) -> Sequence[Footprint] | None:
     """Return the footprints with the loss of the scenario's ``compute.software``."""
-    with fusing_loss(scenario.compute._fuses_loss):
+    with fusing_loss(scenario.compute.fuses_loss):
         return measure(dtype, mode)
 
 
@@ -333,7 +333,7 @@ def track_stage_memory(
     others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
     borrowed = float(sum(prod(param.shape) for param in stage.borrowed))
     stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params
-    gathered = sum(piece.size * piece._count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
+    gathered = sum(piece.size * piece.count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
     snapshots = MemoryTracker(
         layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update
     ).snapshots()

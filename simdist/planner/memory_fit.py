@@ -7,10 +7,9 @@ Only the layouts that fit are timed.
 
 from __future__ import annotations
 
-import math
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -18,13 +17,10 @@ from simdist.communication.descriptors import StepOps
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
 from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, plan
-from simdist.planner.memory import SAFETY_MARGIN, PeakMemory, estimate_job_memory
+from simdist.planner.memory import PeakMemory, estimate_job_memory
 from simdist.planner.model_scenarios import count_plan_steps
 from simdist.planner.pass_layouts import (
     PassLayout,
-    bound_blocked_seconds,
-    bound_step_seconds,
-    get_pass_layout,
     list_smaller_layouts,
 )
 from simdist.runs.batch_split import keep_global_batch
@@ -37,6 +33,25 @@ from simdist.schedules import Job
 MAX_PIPELINE_WORKERS = 64
 
 
+class Rejections:
+    """The layouts of a search that the model or method does not support.
+
+    Attributes:
+        reasons: each error's message, with the overrides of the first layout that raised it.
+    """
+
+    def __init__(self) -> None:
+        self.reasons: dict[str, dict[str, Any]] = {}
+
+    @contextmanager
+    def record(self, settings: dict[str, Any]) -> Iterator[None]:
+        """Catch the InputError of trying the layout ``settings``."""
+        try:
+            yield
+        except InputError as error:
+            self.reasons.setdefault(str(error), settings)
+
+
 class MemoryFit(NamedTuple):
     """The fastest layout found that fits, or else the one that comes closest.
 
@@ -44,12 +59,14 @@ class MemoryFit(NamedTuple):
         settings: the layout's overrides; empty if the scenario fits as it is.
         plan: its estimate; None if it does not fit.
         needed, available: bytes per worker that the layout reserves, and that its device has.
+        rejected: see :attr:`Rejections.reasons`.
     """
 
     settings: dict[str, Any]
     plan: RunEstimate | None
     needed: float
     available: float | None
+    rejected: Mapping[str, dict[str, Any]] = {}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the layout as plain data."""
@@ -101,14 +118,15 @@ def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit
     # Merging n replicas divides their state by at most n. The largest is always tried, to report what is missing.
     state = sum(probe.memory.held.values())
     factors = [n for n in factors if state / n < (probe.memory.device or 0.0) or n == factors[-1]]
+    rejections = Rejections()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # these would concern settings that the user did not give
         found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
-        found += vary_passes(scenario, {}, probe, list_smaller_layouts(scenario), simulators)
+        found += _try_smaller_layouts(scenario, {}, probe, simulators, rejections)
         for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
             if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
-                found += _merge_replicas(scenario, axis, factors, simulators)
-    return min(found, key=rank_fit)
+                found += _merge_replicas(scenario, axis, factors, simulators, rejections)
+    return min(found, key=rank_fit)._replace(rejected=rejections.reasons)
 
 
 def rank_fit(fit: MemoryFit) -> tuple[bool, float]:
@@ -127,16 +145,18 @@ def _adds_no_slow_transfers(changed: Scenario, scenario: Scenario) -> bool:
     return changed.mesh == scenario.mesh or not any(len(site) % size for site in list_sites(changed))
 
 
-def _merge_replicas(scenario: Scenario, axis: str, factors: list[int], simulators: SimulatorCache) -> list[MemoryFit]:
+def _merge_replicas(
+    scenario: Scenario, axis: str, factors: list[int], simulators: SimulatorCache, rejections: Rejections
+) -> list[MemoryFit]:
     """Return the layouts that enlarge a mesh axis by each of ``factors``, up to the first that fits."""
     mesh = scenario.mesh
     found = list[MemoryFit]()
     for factor in factors:
         sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
-        with suppress(InputError):  # the model or method does not support this mesh
+        with rejections.record(sizes):
             settings = keep_global_batch(scenario, sizes)
             probe = probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
-            found += vary_passes(scenario, settings, probe, list_smaller_layouts(probe.scenario), simulators)
+            found += _try_smaller_layouts(scenario, settings, probe, simulators, rejections)
         if any(fit.plan for fit in found):
             break
     return found
@@ -150,55 +170,55 @@ def probe_memory(scenario: Scenario, simulators: SimulatorCache) -> MemoryProbe:
     return MemoryProbe(scenario, memory, held, recording.busiest_ops)
 
 
-def vary_passes(
-    scenario: Scenario,
-    mesh: dict[str, Any],
-    probe: MemoryProbe,
-    layouts: Iterable[PassLayout],
-    simulators: SimulatorCache,
-    limit: float | None = None,
-    any_loss: bool = False,
-) -> Iterator[MemoryFit]:
-    """Yield ``layouts`` on the mesh of ``probe``, except those that cannot be faster than an earlier one that fits.
+class PassEstimator:
+    """The memory of other micro-batches, checkpointing modes and shardings on one mesh, without another dry run.
 
     Args:
         mesh: the overrides of ``scenario`` that ``probe`` has.
-        limit: the step time to beat, in a search for speed. Only layouts with room to spare then count as fitting.
-        any_loss: whether a layout must also fit if its loss is not fused.
     """
-    margin = 1.0 if limit is None else SAFETY_MARGIN
-    is_pipeline = scenario.mesh.stages > 1 and limit is not None
-    estimate_memory = cache(partial(_estimate_memory, probe, simulators))
+
+    def __init__(
+        self, scenario: Scenario, mesh: dict[str, Any], probe: MemoryProbe, simulators: SimulatorCache
+    ) -> None:
+        self._scenario = scenario
+        self._mesh = mesh
+        self._probe = probe
+        self._simulators = simulators
+        self._estimate = cache(partial(_estimate_memory, probe, simulators))
+
+    def describe(self, layout: PassLayout) -> dict[str, Any]:
+        """Return the overrides of the scenario that give a layout."""
+        return {**self._mesh, **layout.describe(self._probe.scenario)}
+
+    def estimate_memory(self, layout: PassLayout) -> tuple[Scenario, Job, PeakMemory]:
+        """Return the scenario, job and memory of a layout. The memory covers every checkpointing mode."""
+        return self._estimate(layout._replace(checkpointing=self._scenario.activation_checkpointing))
+
+    def plan(self, layout: PassLayout) -> MemoryFit:
+        """Time a layout."""
+        settings = self.describe(layout)
+        return describe_fit(settings, plan(change_plan(self._scenario, settings), self._simulators))
+
+
+def _try_smaller_layouts(
+    scenario: Scenario, mesh: dict[str, Any], probe: MemoryProbe, simulators: SimulatorCache, rejections: Rejections
+) -> Iterator[MemoryFit]:
+    """Yield the smaller layouts on the mesh of ``probe``, except those that are slower than one that fits."""
+    estimator = PassEstimator(scenario, mesh, probe, simulators)
     fitting: list[PassLayout] = []
-    too_slow: list[PassLayout] = []
-    blocked = 0.0 if limit is None else bound_blocked_seconds(probe.scenario, probe.ops, simulators.get(probe.scenario))
-    least = math.inf
-    max_batch = math.inf
-    for layout in layouts:
-        rivals = [*too_slow, *(one for one in fitting if one.sends_no_more(layout))]
+    for layout in list_smaller_layouts(probe.scenario):
         mode = layout.checkpointing
-        if any(one.computes_no_more(layout, is_pipeline) for one in rivals) or mode not in probe.memory.moments:
+        is_slower = any(one.sends_no_more(layout) and one.computes_no_more(layout, False) for one in fitting)
+        if is_slower or mode not in probe.memory.moments:
             continue
-        if layout.batch > max_batch or (limit is not None and _has_too_many_activations(probe, layout)):
-            continue
-        with suppress(InputError):  # the workload or method does not support this layout
-            changed, job, memory = estimate_memory(layout._replace(checkpointing=scenario.activation_checkpointing))
-            settings = {**mesh, **layout.describe(probe.scenario)}
-            fits_unfused = partial(_fits_unfused_loss, probe._replace(scenario=changed), job, simulators, mode)
-            if limit is not None and blocked + bound_step_seconds(changed, job, mode) >= limit:
-                too_slow.append(layout)
-            elif not has_room(memory, margin, mode) or (any_loss and not fits_unfused()):
-                yield MemoryFit(settings, None, memory.reserved(mode), memory.device)
-            else:
-                fit = describe_fit(settings, plan(change_plan(scenario, settings), simulators))
-                yield fit
-                if fit.plan:
-                    fitting.append(layout)
-                    limit = limit and min(limit, fit.plan.step_seconds)
-                    # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.
-                    if is_pipeline and fit.plan.step_seconds > least and layout.batch > fitting[-2].batch:
-                        max_batch = fitting[-2].batch
-                    least = min(least, fit.plan.step_seconds)
+        with rejections.record(estimator.describe(layout)):
+            *_, memory = estimator.estimate_memory(layout)
+            fit = MemoryFit(estimator.describe(layout), None, memory.reserved(mode), memory.device)
+            if memory.fits(mode):
+                fit = estimator.plan(layout)
+            if fit.plan:
+                fitting.append(layout)
+            yield fit
 
 
 def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = None) -> bool:
@@ -209,23 +229,16 @@ def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = Non
 def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache) -> bool:
     """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy."""
     job, _ = simulators.record(probe.scenario, simulators.get_task(probe.scenario))
-    return _fits_unfused_loss(probe, job, simulators, probe.scenario.activation_checkpointing)
+    return fits_unfused_loss(probe, job, simulators, probe.scenario.activation_checkpointing)
 
 
-def _fits_unfused_loss(probe: MemoryProbe, job: Job, simulators: SimulatorCache, mode: Checkpointing) -> bool:
+def fits_unfused_loss(probe: MemoryProbe, job: Job, simulators: SimulatorCache, mode: Checkpointing) -> bool:
+    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy, in a checkpointing mode."""
     compute = probe.scenario.compute.model_copy(update={"software": "eager"})
     eager = probe.scenario.model_copy(update={"compute": compute, "activation_checkpointing": mode})
     measure = simulators.get_footprints(simulators.get_task(probe.scenario))
     _, memory = estimate_job_memory(eager, measure, job, probe.held, probe.ops)
     return memory.fits()
-
-
-def _has_too_many_activations(probe: MemoryProbe, layout: PassLayout) -> bool:
-    """Return whether a micro-batch is too large by its saved activations alone, which spares building its model."""
-    memory = probe.memory
-    ratio = layout.batch / get_pass_layout(probe.scenario).batch / probe.scenario.mesh.stages
-    saved = ratio * memory.peak(layout.checkpointing).activations
-    return SAFETY_MARGIN * (sum(memory.held.values()) + saved) > (memory.device or math.inf)
 
 
 def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:

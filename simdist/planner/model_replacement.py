@@ -65,7 +65,7 @@ def build_plan_points(
 
 def _names_workload(name: str) -> bool:
     if ":" not in name or "://" in name:
-        return workloads._has_name(name)
+        return workloads.has_name(name)
     entry: object = workloads.get(name)
     return isinstance(entry, type) and issubclass(entry, Workload)
 

@@ -19,7 +19,7 @@ from simdist.scenario import Scenario
 from simdist.schedules import Job
 from simdist.timing.step_time import StepSimulator
 
-#: Values of ``mesh.sharding`` and ``accumulate_sync``. None sends less than an earlier one, except the third.
+#: ``mesh.sharding`` and ``accumulate_sync``, ordered by traffic, except that the third may send less than the second.
 _SHARDINGS = (("optimizer", "last"), ("gradients", "last"), ("full", "last"), ("full", "shards"))
 
 
@@ -116,7 +116,7 @@ def bound_step_seconds(scenario: Scenario, job: Job, checkpointing: Checkpointin
         work[segment.backward_flops, segment.backward_operators] += 1
         work[describe_recomputation(segment, checkpointing)] += 1
     compute = build_compute(scenario)
-    dtype = "float8" if job.precision._float8 else job.computes_in
+    dtype = "float8" if job.precision.float8 else job.computes_in
     seconds = math.fsum(
         count * compute.roofline(ComputeOp(flops, purpose="forward", format=dtype, operators=operators))
         for (flops, operators), count in work.items()

@@ -20,7 +20,7 @@ class RecordedPlan(Protocol):
     """The part of an estimate that a replay needs."""
 
     @property
-    def _recorded(self) -> RecordedSteps: ...
+    def recorded_steps(self) -> RecordedSteps: ...
 
 
 def change_network(scenario: Scenario, **changes: Any) -> Scenario:
@@ -61,4 +61,4 @@ def retime_step(plan: RecordedPlan, scenario: Scenario, shared: SharedResults | 
     Args:
         shared: results from networks that differ from this one only in their link rates.
     """
-    return replay(plan._recorded, scenario, shortcuts=True, shared=shared).step_seconds
+    return replay(plan.recorded_steps, scenario, shortcuts=True, shared=shared).step_seconds

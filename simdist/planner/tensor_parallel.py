@@ -69,12 +69,12 @@ def list_tensor_parallel_notes(scenario: Scenario) -> Iterator[str]:
     if (
         scenario.mesh.replicas > 1
         and not scenario.schedule.differs
-        and scenario.optimizer.unwrap()._tensor_form == "factors"
+        and scenario.optimizer.unwrap().tensor_form == "factors"
     ):
         yield (
             "mesh.tensor: replicas exchange each low-rank factor once; microsoft/dion repeats one factor on every "
             "shard and the other on every tensor-parallel worker"
         )
     for axis in ("replicas", "shards"):
-        if (method := getattr(scenario.compression, axis)) is not None and not method._spans_shards:
+        if (method := getattr(scenario.compression, axis)) is not None and not method.spans_shards:
             yield f"compression.{axis}: each of the {size} tensor-parallel workers treats its slices as whole matrices"

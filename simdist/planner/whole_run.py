@@ -14,6 +14,7 @@ from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.schedules import Job
+from simdist.settings import is_built_in
 from simdist.workloads.workload import Task
 
 #: A sample of steps that do not repeat has at least this many steps and this many periods, if the mesh allows it.
@@ -42,21 +43,21 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
         # Evaluation and diagnostics take no simulated time, but have periods of their own.
         shortened = override(scenario, {"steps": steps, "evaluation.every": 0, "diagnostics.every": 0})
         estimate = plan_task(shortened, task)
-        keys = estimate._recorded.identify_steps()[repetition.after : -1 - pattern.ending]
+        keys = estimate.recorded_steps.identify_steps()[repetition.after : -1 - pattern.ending]
         if pattern.random or not repetition.added_steps or keys[: -repetition.period] == keys[repetition.period :]:
             break
         pattern = pattern._replace(random=True)
     # A schedule's remarks on what a plan covers do not hold for a sample.
     outdated = scenario.schedule.review_plan(job) if repetition.sampled else []
     notes = tuple(note for note in job.notes if note not in outdated)
-    return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate._recorded, repetition)
+    return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate.recorded_steps, repetition)
 
 
 def list_custom_methods(scenario: Scenario) -> list[str]:
     """Return the names of the user's own schedule, optimizer and compressor classes in a scenario."""
-    compressors = [part for _, method in scenario.compression if method for part in method._list_parts()]
+    compressors = [part for _, method in scenario.compression if method for part in method.list_compressors()]
     parts = scenario.schedule, scenario.optimizer.unwrap(), *compressors
-    return [type(part).__name__ for part in parts if part and not type(part).__module__.startswith("simdist.")]
+    return [type(part).__name__ for part in parts if part and not is_built_in(part)]
 
 
 def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:

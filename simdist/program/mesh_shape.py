@@ -75,7 +75,7 @@ class MeshShape:
         return (*sizes, self.experts) if self.experts > 1 else sizes
 
     @property
-    def _split_axes(self) -> tuple[str, ...]:
+    def split_axes(self) -> tuple[str, ...]:
         """The axes that tensor and expert parallelism add to those of workers in lockstep."""
         tensor = ("stage_workers", "tensor") if self.tensor > 1 else ()
         return (*tensor, "expert_shards", "experts") if self.experts > 1 else tensor

@@ -15,6 +15,7 @@ import torch
 
 from simdist.errors import ProgramError
 from simdist.program.state_serialization import iter_tensors
+from simdist.settings import declares
 
 T = TypeVar("T")
 
@@ -26,10 +27,10 @@ _is_concurrent = ContextVar("is_concurrent", default=False)
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
     """Return the inputs to pass to an optimizer or compressor, and the tensors that it must leave unchanged.
 
-    A user's class gets copies, which it may modify in place: other workers, moving averages and checkpoints still read
-    the originals. Built-in classes return new tensors and need no copies.
+    Unless a class declares ``leaves_inputs_unchanged``, it gets copies, which it may modify in place: other workers,
+    moving averages and checkpoints still read the originals.
     """
-    if type(method).__module__.startswith("simdist."):
+    if declares(method, "leaves_inputs_unchanged"):
         return inputs, inputs
     if any(x.is_meta for x in iter_tensors(inputs)):
         # A dry run has no values to protect, and would count the copies toward the method's memory.

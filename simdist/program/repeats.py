@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -15,6 +15,9 @@ from simdist.program.suspend import issue_offer
 
 if TYPE_CHECKING:
     from simdist.program.worker import Worker
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 #: Real tensors up to this size, such as step counters, are compared by value. Larger ones prevent sharing.
 MAX_COMPARED_ELEMENTS = 256
@@ -93,7 +96,7 @@ class RepeatedLoop:
     """
 
     def __init__(self, worker: Worker, is_regular: bool = True) -> None:
-        self._offers = is_regular and worker.ops._block_results is not None
+        self._offers = is_regular and worker.ops.block_results is not None
         self._starts: list[_IterationStart] = []
         self._skipped = 0
 
@@ -114,3 +117,26 @@ class RepeatedLoop:
             return False
         self._skipped -= 1
         return True
+
+
+async def repeat_each(
+    worker: Worker,
+    items: Sequence[T],
+    run: Callable[[T], Awaitable[R]],
+    *,
+    is_regular: bool,
+    last_differs: bool,
+    get_state: Callable[[], Any] = tuple,
+) -> list[R]:
+    """Return ``[await run(item) for item in items]``. A dry run repeats the latest result for the items that it skips.
+
+    Args:
+        is_regular, get_state: See :class:`RepeatedLoop`.
+        last_differs: Whether the last item issues other requests than the rest.
+    """
+    loop = RepeatedLoop(worker, is_regular)
+    results: list[R] = []
+    for index, item in enumerate(items):
+        is_skipped = await loop.skips(len(items) - index - last_differs, get_state())
+        results.append(results[-1] if is_skipped else await run(item))
+    return results

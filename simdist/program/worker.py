@@ -226,7 +226,7 @@ class Worker:
             label = self.mesh.workers.label
             await issue_request(Compute(float(flops), float(memory_bytes), what, label, work, format, kernels, numbers))
 
-    async def _compute_pass(
+    async def compute_pass(
         self, flops: float, what: str, memory_bytes: float, format: MatmulDtype, operators: PassOperators | None
     ) -> None:
         """Simulate the time of a forward or backward pass, which is recorded even if it has no cost."""

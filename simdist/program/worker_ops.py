@@ -52,7 +52,7 @@ class WorkerOps(ABC):
     #: Which work the program offers to the engine before doing it itself (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
     #: The results that equal blocks share, in a dry run that repeats blocks and micro-batches; otherwise None.
-    _block_results: dict[Hashable, Any] | None = None
+    block_results: dict[Hashable, Any] | None = None
 
     @abstractmethod
     def each(self, make: Callable[[int], Tensor]) -> Tensor:

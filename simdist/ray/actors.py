@@ -110,8 +110,8 @@ class Actor:
         import ray
 
         host = "127.0.0.1" if loopback else interface_address() or ray.util.get_node_ip_address()
-        self.listening, door = open_listener(host, ports)
-        return door
+        self.listening, endpoint = open_listener(host, ports)
+        return endpoint
 
 
 class ActorGroup:

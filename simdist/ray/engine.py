@@ -78,15 +78,15 @@ class BlockActor(CheckpointActor):
         make_wiring: Callable[[], WireCodecs],
         seed: int,
         make_hold: Callable[[], PacingCallback] | None,
-        doors: Sequence[PeerEndpoint],
+        endpoints: Sequence[PeerEndpoint],
         secret: bytes,
         transport: Literal["sockets"] | Backend = "sockets",
     ) -> None:
-        """Connect to the other actors at the endpoints ``doors``, and create this actor's workers."""
+        """Connect to the other actors at their ``endpoints``, and create this actor's workers."""
         # Connect first, because building the program may take minutes longer on some nodes. Keep the connections on
         # self to outlive an error; otherwise peers would report a disconnect before the driver sees the cause.
-        self.exchange = self._join(doors, secret)
-        hosts = [door.host for door in doors]
+        self.exchange = self._join(endpoints, secret)
+        hosts = [endpoint.host for endpoint in endpoints]
         if transport != "sockets" and isinstance(self.exchange, SocketExchange):
             self.exchange = TorchExchange(self.exchange, transport, hosts)
         self.exchange.machines = hosts
@@ -103,10 +103,10 @@ class BlockActor(CheckpointActor):
         resolver = BlockResolver(self.mesh, wiring, self.exchange)
         return [inline_worker(self.mesh, index, seed, resolver.memory) for index in indices], resolver
 
-    def _join(self, doors: Sequence[PeerEndpoint], secret: bytes) -> Exchange:
-        if not doors:
+    def _join(self, endpoints: Sequence[PeerEndpoint], secret: bytes) -> Exchange:
+        if not endpoints:
             return SingleBlockExchange(self.mesh.workers)
-        return SocketExchange(self.blocks, self.me, connect_peers(self.listening, doors, self.me, secret))
+        return SocketExchange(self.blocks, self.me, connect_peers(self.listening, endpoints, self.me, secret))
 
     @return_failures
     def step(self, step: int) -> StepReport | None:
@@ -207,8 +207,8 @@ class RayEngine(ActorEngine, Engine):
         self._group.start(BlockActor, *self._actor_args)
         self._group.check_memory(self._needs)
         self._transport = self._group.select_transport(self._transport, self._ports)
-        doors = self._group.open_listeners(self._ports)
-        self._group.call("start", *self._start_args, doors, os.urandom(SECRET_BYTES), self._transport)
+        endpoints = self._group.open_listeners(self._ports)
+        self._group.call("start", *self._start_args, endpoints, os.urandom(SECRET_BYTES), self._transport)
 
     def describe_resources(self) -> str:
         transport = f", connected by {self._transport}" if len(self._group.blocks) > 1 else ""

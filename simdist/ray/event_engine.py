@@ -1,6 +1,6 @@
 """Ray engine for asynchronous workers: the driver orders events, and actors hold the coroutines and tensors.
 
-The driver forwards each payload as an opaque "parcel". A small payload is forwarded as serialized bytes. A large one
+The driver forwards each payload as an opaque reference. A small payload is forwarded as serialized bytes. A large one
 goes through Ray's object store, and the driver forwards only its object reference.
 """
 
@@ -42,11 +42,11 @@ def pack_parcel(payload: Any) -> Any:
     return data if len(data) <= MAX_INLINE_BYTES else ray.put(data)
 
 
-def unpack_parcel(parcel: Any) -> Any:
+def resolve_payload_ref(payload_ref: Any) -> Any:
     """Return a new copy of the payload that :func:`pack_parcel` packed."""
     import ray
 
-    return pickle.loads(parcel if isinstance(parcel, bytes) else ray.get(parcel))
+    return pickle.loads(payload_ref if isinstance(payload_ref, bytes) else ray.get(payload_ref))
 
 
 class EventActor(CheckpointActor):
@@ -61,7 +61,7 @@ class EventActor(CheckpointActor):
     @return_failures
     def start(self, make_script: Callable[[], ProgramSpec], make_wiring: Callable[[], WireCodecs], seed: int) -> None:
         self.block = make_event_block(
-            make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, unpack_parcel
+            make_script(), self.mesh, self.mine, make_wiring(), seed, pack_parcel, resolve_payload_ref
         )
 
     @return_failures
@@ -70,9 +70,9 @@ class EventActor(CheckpointActor):
         return self.block.resume(deliveries, timed)
 
     @return_failures
-    def save(self, parcels: PayloadRefs) -> bytes:
+    def save(self, payload_refs: PayloadRefs) -> bytes:
         """Serialize the state of this actor's workers and of their in-flight messages."""
-        return self.block.save(parcels)
+        return self.block.save(payload_refs)
 
     @return_failures
     def restore(self, blocks: Sequence[Archive], last: int | None, replay: bool) -> PayloadRefs:
@@ -122,12 +122,14 @@ class RayEventEngine(ActorEngine, EventEngine):
         requests: list[list[WorkerOutput]] = self._group.wait_for(references, list(by_actor))
         return sorted((request for block in requests for request in block), key=lambda request: request.worker)
 
-    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
+    def save(self, payload_refs: PayloadRefs) -> Iterator[SerializedBlock]:
         for index, workers in enumerate(self._group.blocks):
-            yield SerializedBlock(workers, self._group.call_one(index, "save", _select_parcels(parcels, workers)))
+            yield SerializedBlock(
+                workers, self._group.call_one(index, "save", _select_payload_refs(payload_refs, workers))
+            )
 
-    def write(self, parcels: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
-        return write_states(self._group, folder, lambda workers: [_select_parcels(parcels, workers)])
+    def write(self, payload_refs: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
+        return write_states(self._group, folder, lambda workers: [_select_payload_refs(payload_refs, workers)])
 
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
         return {place: x for sent in restore_states(self._group, parts, last, replay) for place, x in sent.items()}
@@ -137,5 +139,5 @@ class RayEventEngine(ActorEngine, EventEngine):
         return None if final is None else {name: torch.as_tensor(x) for name, x in final.items()}
 
 
-def _select_parcels(parcels: PayloadRefs, senders: range) -> PayloadRefs:
-    return {place: parcel for place, parcel in parcels.items() if place.worker in senders}
+def _select_payload_refs(payload_refs: PayloadRefs, senders: range) -> PayloadRefs:
+    return {place: payload_ref for place, payload_ref in payload_refs.items() if place.worker in senders}

@@ -21,8 +21,8 @@ MIN_BALANCE = 0.9
 def list_worker_speeds(scenario: Scenario) -> list[float]:
     """Return each worker's FLOP/s in forward and backward passes."""
     compute = scenario.compute
-    rates = {group: compute.resolve_group(group)._typical_rate for group in compute.groups}
-    nominal = [rates[group] for group in compute.list_worker_groups()] or [compute._typical_rate] * scenario.workers
+    rates = {group: compute.resolve_group(group).typical_rate for group in compute.groups}
+    nominal = [rates[group] for group in compute.list_worker_groups()] or [compute.typical_rate] * scenario.workers
     return [rate * compute.speeds.get(worker, 1.0) for worker, rate in enumerate(nominal)]
 
 

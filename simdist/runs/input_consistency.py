@@ -25,7 +25,7 @@ from simdist.runs.code_hash import hash_user_code
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.scenario import Scenario
 from simdist.scenario.stored_models import attach_config, get_attached_config
-from simdist.workloads.user_objects.loan import return_objects
+from simdist.workloads.user_objects.module_isolation import return_objects
 from simdist.workloads.user_objects.shared_tensors import SharedTensors
 from simdist.workloads.workload import Task
 
@@ -61,7 +61,7 @@ class DriverInputs:
         named = map(Path, PortableConfig.pack({key: plain[key] for key in (*TIMING_SECTIONS, "schedule")}).files)
         files = {str(path): _sha256([path]) for path in named if path.is_file() and path.suffix != ".py"}
         tensors = None
-        if functions := scenario.workload._list_functions():
+        if functions := scenario.workload.list_user_functions():
             # The functions may be importable only on the nodes. If not, the error is reported there.
             with suppress(InputError):
                 tensors = SharedTensors(functions, scenario.seed)
@@ -73,7 +73,7 @@ class DriverInputs:
 
     def install_tensors(self, scenario: Scenario) -> None:
         """Give the user's modules in this process the driver's weights. Raise InputError if that is not possible."""
-        if self.tensors is not None and (functions := scenario.workload._list_functions()):
+        if self.tensors is not None and (functions := scenario.workload.list_user_functions()):
             self.tensors.install(functions)
 
     def check(self, scenario: Scenario, task: Task | None) -> None:

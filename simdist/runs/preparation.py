@@ -26,9 +26,9 @@ def prepare_run(scenario: Scenario) -> tuple[Job, StepSimulator]:
 
     task = load_task(scenario)
     compute = build_compute(scenario)  # reads and validates the profiles and straggler traces
-    pricer = build_step_simulator(scenario, compute)
+    simulator = build_step_simulator(scenario, compute)
 
     if compute.profile is not None:
         check_units(compute.profile, [unit.name for unit in task.units], compute.source)
     check_optimizer_fits(scenario, task.units)
-    return add_transfer_notes(scenario, build_job(scenario, task, compute=compute)), pricer
+    return add_transfer_notes(scenario, build_job(scenario, task, compute=compute)), simulator

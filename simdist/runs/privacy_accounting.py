@@ -19,6 +19,7 @@ from simdist.codecs.config import get_cached_codec
 from simdist.errors import format_install_command
 from simdist.scenario import Scenario
 from simdist.schedules import Job
+from simdist.settings import declares
 
 _SEEDED = "the noise comes from the run's seed, so epsilon is for research and protects no real data or released model"
 _COARSE_ORDERS = (128, 256, 512, 1024)
@@ -46,21 +47,15 @@ def find_obstacle(scenario: Scenario, job: Job, mesh_changed: bool = False) -> s
         )
     if inner.gradient_rule is not None:
         return "each batch is differentiated twice, as in SAM, and the accountant assumes once"
-    if not _declares(schedule, "samples_once"):
+    if not declares(schedule, "samples_once"):
         return f"schedule {schedule.name!r} may differentiate a batch more than once (it does not declare samples_once)"
-    if not _declares(settings.noise, "holds_against"):
+    if not declares(settings.noise, "holds_against"):
         return f"noise {settings.noise.name!r} does not declare whom it protects against (holds_against)"
     if job.task.data_shards is None and schedule.count_shard_steps(job) is not None:
         return "all clients sample the same examples; set workload.partition"
     if settings.noise.needs_exact_sum and (cause := _find_inexact_sum(scenario, inner, mesh_changed)):
         return f"noise {settings.noise.name!r} protects only the exact mean of the gradients, but {cause}"
     return None
-
-
-def _declares(component: object, flag: str) -> bool:
-    """Return whether a flag is set. A user's subclass must set it itself, since it may change what the flag asserts."""
-    cls = type(component)
-    return bool(getattr(cls, flag)) and (flag in vars(cls) or cls.__module__.startswith("simdist."))
 
 
 def _find_inexact_sum(scenario: Scenario, job: Job, mesh_changed: bool) -> str | None:

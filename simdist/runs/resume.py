@@ -138,7 +138,7 @@ def resume_locked(
     scenario = _keep_lockstep(keep_shard_count(scenario, environment), folder)
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
-        job, pricer = prepare_run(scenario)
+        job, simulator = prepare_run(scenario)
         if needs_padding(folder, scenario, job):
             scenario = override(scenario, {"mesh.send_padding": True})
     task = job.task
@@ -169,7 +169,7 @@ def resume_locked(
     )
     recorder.prepare_resume(scenario.to_yaml(), environment, further=outdated, changed_code=changed)
     execute_run(
-        scenario, job, pricer, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
+        scenario, job, simulator, recorder, progress, ray_address, publish, shown=shown, hooks=hooks, changes=changes
     )
     return True
 

@@ -81,17 +81,17 @@ def run(
         preload_workers()
     with show_loading(progress is True):
         pin_user_code(scenario.to_dict())
-        job, pricer = prepare_run(scenario)
+        job, simulator = prepare_run(scenario)
         # Hashing reads all examples, so inconsistent data is also rejected before the folder is created.
         environment = _describe_environment(scenario, job)
     with defer_signals(), create_run_folder(scenario, out, environment) as (recorder, roll_back):
-        return execute_run(scenario, job, pricer, recorder, progress, ray_address, publish, roll_back, shown, hooks)
+        return execute_run(scenario, job, simulator, recorder, progress, ray_address, publish, roll_back, shown, hooks)
 
 
 def execute_run(
     scenario: Scenario,
     job: Job,
-    pricer: StepSimulator,
+    simulator: StepSimulator,
     recorder: Recorder,
     progress: bool | RunObserver,
     ray_address: str | None,
@@ -114,7 +114,7 @@ def execute_run(
     """
     starting = "starting Ray and its actors" if scenario.engine.name == "ray" else "first step"
     with Progress(scenario.name, scenario.steps, progress is True, starting) as bar:
-        session = Session(scenario, job, pricer, recorder, bar if isinstance(progress, bool) else progress)
+        session = Session(scenario, job, simulator, recorder, bar if isinstance(progress, bool) else progress)
         session.publish = partial(publish, recorder.folder)
         session.display_name = shown
         session.hooks = hooks

@@ -53,12 +53,12 @@ class Session:
     """
 
     def __init__(
-        self, scenario: Scenario, job: Job, pricer: StepSimulator, recorder: Recorder, progress: RunObserver
+        self, scenario: Scenario, job: Job, simulator: StepSimulator, recorder: Recorder, progress: RunObserver
     ) -> None:
         self.scenario = scenario
         self.job = job
-        self.step_simulator = pricer
-        self._slow_links = build_link_traffic(scenario, pricer.network)
+        self.step_simulator = simulator
+        self._slow_links = build_link_traffic(scenario, simulator.network)
         self.recorder = recorder
         self.progress = progress
         self.extra: dict[str, Any] = {}

@@ -90,7 +90,7 @@ def build_compute(timed: HasTimingConfig) -> ComputeModel:
 
 def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> ComputeModel:
     workers = timed.workers
-    operators = compute._operator_model
+    operators = compute.operator_model
     if operators is not None and timed.mesh.tensor > 1:
         operators = operators.split_tensors()
     profile = None if compute.profile is None else read_profile(compute.profile)

@@ -21,6 +21,7 @@ from simdist.results.unused_settings import UNUSED, get_setting
 from simdist.runs.builders import build_job, build_program, build_wiring
 from simdist.scenario import Scenario, WireSettings
 from simdist.schedules import Job, Schedule
+from simdist.settings import declares, is_built_in
 
 #: Up to this many parameters, summed over the probed replicas, real tensors are faster than loading the meta kernels.
 _SMALL_MODEL = 2**21
@@ -60,7 +61,7 @@ def list_transfer_settings(scenario: Scenario) -> list[str]:
     # A library's handshake also delays messages.
     if changed and not scenario.lockstep and collectives_named(network.collectives).meets is None:
         chosen.append("network.collectives")
-    if overlap.policy != "none" and _is_built_in(overlap) and not scenario.schedule.averages_exactly:
+    if overlap.policy != "none" and is_built_in(overlap) and not scenario.schedule.averages_exactly:
         chosen.append("overlap.policy")
     return chosen
 
@@ -141,24 +142,14 @@ def _propose_steps(scenario: Scenario, job: Job) -> Iterator[Sequence[int]]:
     pattern = schedule.find_step_pattern(scenario.mesh.shape, last)
     # An optimizer counts its own steps, so none of its first cycle can be skipped.
     period, cycle = pattern.period, job.rule.cycle
-    if schedule.timeless and _declares_kinds(schedule):
+    if schedule.timeless and type(schedule).kind is not Schedule.kind and declares(schedule, "kind"):
         ending = max(0, last // period - 1) * period
         first_of_kind: dict[Hashable, int] = {}
         for step in (*range(1, min(2 * period, last) + 1), *range(ending + 1, last + 1)):
             first_of_kind.setdefault((schedule.kind(step), (step - 1) // period), step)
         yield sorted({*range(1, min(cycle, last) + 1), *first_of_kind.values(), last})
-    unknown = not _is_built_in(schedule)
+    unknown = not is_built_in(schedule)
     yield range(1, min(last, max(2 * period + 2, cycle, unknown * _UNKNOWN_PERIOD_STEPS)) + 1)
-
-
-def _declares_kinds(schedule: Schedule) -> bool:
-    """Return whether ``kind`` tells which steps are alike. A user's subclass may have outdated an inherited one."""
-    cls = type(schedule)
-    return cls.kind is not Schedule.kind and ("kind" in vars(cls) or _is_built_in(schedule))
-
-
-def _is_built_in(component: object) -> bool:
-    return type(component).__module__.startswith("simdist.")
 
 
 def _describe_traffic(scenario: Scenario, job: Job, labels: Collection[Label]) -> str:

@@ -25,7 +25,7 @@ from simdist.errors import join_first
 from simdist.registry import MAIN, find_loaded_files, find_main_file
 from simdist.runs.code_hash import Reference, find_references, hash_user_code
 from simdist.runs.dependency_hash import CODE, KINDS, VALUE, hash_dependencies, is_user_namespace
-from simdist.workloads.user_objects.loan import return_objects
+from simdist.workloads.user_objects.module_isolation import return_objects
 
 #: The hashes of one definition's dependencies, by name.
 Hashes = dict[str, str]

@@ -8,27 +8,23 @@ import torch
 
 from simdist.scenario import Scenario
 from simdist.scenario.stacking import iter_settings
+from simdist.settings import is_built_in
 from simdist.workloads.user_objects.scope import back_up, undo_on_exit
 from simdist.workloads.user_objects.scope import preserve_user_state as preserve_user_state
 from simdist.workloads.workload import Task
 
 
-def _is_custom(component: object) -> bool:
-    """Return whether the class of ``component`` is defined outside simdist."""
-    return not type(component).__module__.startswith("simdist.")
-
-
 def back_up_components(value: object) -> None:
     """Restore the custom optimizers, codecs, workloads and so on in ``value`` when the current call ends."""
-    back_up([part for part in iter_settings(value) if _is_custom(part)])
+    back_up([part for part in iter_settings(value) if not is_built_in(part)])
 
 
 def build_workload(scenario: Scenario, device: torch.device) -> Task:
     """Build a scenario's task, and back up the custom objects that training it may change."""
     workload = scenario.workload
-    with undo_on_exit(workload) if _is_custom(workload) else nullcontext():
+    with undo_on_exit(workload) if not is_built_in(workload) else nullcontext():
         result = [workload.build(scenario.seed, scenario.torch_dtype, device)]
-    if _is_custom(workload):
+    if not is_built_in(workload):
         back_up(result)  # the workload may keep its task, or parts of it
     back_up_components(scenario)
     return result[0]

@@ -78,7 +78,7 @@ def _describe_buffers(scenario: Any, job: Job) -> str:
 
 
 def _updates_slices(rule: Rule) -> bool:
-    return rule.elementwise or rule._tensor_form is not None
+    return rule.elementwise or rule.tensor_form is not None
 
 
 def _has_unsliced_outer(scenario: Any, job: Job) -> bool:
@@ -106,7 +106,7 @@ FEATURES = {
     "sharded_gradients": Feature(
         ("mesh.sharding",),
         kind="gradients",
-        when=lambda kind, scenario: kind == "gradients" and scenario._accumulate_sync != "last",
+        when=lambda kind, scenario: kind == "gradients" and scenario.effective_accumulate_sync != "last",
         remedy="optimizer",
     ),
     "resharding": Feature(("mesh.reshard_after_forward",), kind="true", when=lambda reshards, _: reshards),
@@ -150,7 +150,7 @@ FEATURES = {
         "without a tensor-parallel form", when=lambda rule: not _updates_slices(rule.unwrap())
     ),
     "tensor": Feature(("mesh.tensor",), in_job=lambda _, job: job.task.tensor_split),
-    "experts": Feature(("mesh.experts",), in_job=lambda _, job: job.task._expert_split),
+    "experts": Feature(("mesh.experts",), in_job=lambda _, job: job.task.expert_split),
     "sliced_outer": Feature(
         ("mesh.tensor",), kind="with an outer optimizer that needs whole matrices", in_job=_has_unsliced_outer
     ),

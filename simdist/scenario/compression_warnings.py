@@ -42,7 +42,7 @@ def _note_compressor(scenario: Scenario, job: Job, axis: str) -> Iterator[str]:
     reduction = averaged.reduction(layout)
     compressed = {piece.name for piece in layout.moving if reduction.compressed(axis, piece)}
     try:
-        notes = method._review_parameters({piece.name: piece.role for piece in layout.moving}, compressed)
+        notes = method.review_parameters({piece.name: piece.role for piece in layout.moving}, compressed)
     except InputError as error:
         raise InputError(f"{key}.{error}") from None
     if layout.mesh.size(axis) == 1:
@@ -65,7 +65,7 @@ def _note_factors(scenario: Scenario, job: Job) -> Iterator[str]:
         )
     if not isinstance(rule, LowRankOptimizer):
         return
-    if not rule._encodes_factors and not rule.factor_feedback:
+    if not rule.encodes_factors and not rule.factor_feedback:
         yield "optimizer.factor_feedback: false has no effect because optimizer.factor_codec is null"
     if rule.factor_codec is not None and all(piece.synced for piece in job.layout().moving):
         reason = "no factors are smaller than their gradient"

@@ -39,15 +39,15 @@ def find_method_deviations(scenario: Scenario, job: Job) -> list[str]:
         layout = averaged.layout()
         reduction = averaged.reduction(layout)
         pieces = [piece for piece in layout.moving if reduction.compressed(axis, piece)]
-        for part in method._list_parts():
-            compressed = {piece.name for piece in pieces if type(reduction._method(axis, piece)) is type(part)}
+        for part in method.list_compressors():
+            compressed = {piece.name for piece in pieces if type(reduction.get_compressor(axis, piece)) is type(part)}
             rules = {a.rule.name: a.rule for a in layout.assignments if not compressed.isdisjoint(a.parameters)}
             lines += [*_check_optimizer(axis, part, rules.values()), *_check_codec_only(axis, part)]
             lines += _check_attackers(axis, part, job)
             if isinstance(part, CodecMean) and get_cached_codec(part.codec).memory == "needed":
                 lines.append(f"compression.{axis}: the error of {part.codec} is discarded; error_feedback keeps it")
         if axis == "replicas":
-            lines += method._review_slicing(job.mesh.shards * scenario.mesh.tensor)
+            lines += method.review_slicing(job.mesh.shards * scenario.mesh.tensor)
     if uncompressed_axes and scenario.wire.grads is not None:
         lines += _check_error_feedback(scenario, job, uncompressed_axes)
     codec = get_cached_codec(scenario.codecs["params"])

@@ -150,7 +150,7 @@ def _reset_dependents(settings: Any, data: Any, key: str, value: Any) -> None:
         return
     if rest:
         _reset_dependents(getattr(settings, name, None), data.get(name), rest, value)
-    elif name in (resets := getattr(settings, "_resets", {})) and getattr(settings, name) != value:
+    elif name in (resets := getattr(settings, "dependent_keys", {})) and getattr(settings, name) != value:
         for dependent in resets[name]:
             data.pop(dependent, None)
 

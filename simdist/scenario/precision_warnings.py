@@ -43,7 +43,7 @@ def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
             yield f"precision.matmul: {lacking[0]} has no float8 matmuls, so they are timed as without it"
         else:
             yield "precision.matmul: fp8 only changes the time of the passes, not their values, bytes or memory"
-    if compute.software not in (None, "fused") and compute._operator_model is None:
+    if compute.software not in (None, "fused") and compute.operator_model is None:
         cause = "compute.mfu is set" if compute.sheet.kernels else f"{compute.device} is not a GPU preset"
         yield f"compute.software: {compute.software} does not affect the times, because {cause}"
 

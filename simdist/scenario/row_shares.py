@@ -41,7 +41,9 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
     shares = {}
     notes = []
     for param in (param for unit in job.task.units for param in unit.params if param.moves):
-        if isinstance(method := chosen._select("replicas", param.name, param.role), aggregation.TouchedRows):
+        if isinstance(
+            method := chosen.select_for_parameter("replicas", param.name, param.role), aggregation.TouchedRows
+        ):
             shares[param.name], reason = _choose_share(scenario, job, method, param)
             share = f"{100 * shares[param.name]:g}%"
             notes.append(f"{method.name}: {ASSUMES} that {share} of the rows of {param.name} are sent{reason}")
@@ -51,8 +53,8 @@ def assume_row_shares(scenario: Scenario, job: Job) -> tuple[Job, list[str]]:
 def _choose_share(scenario: Scenario, job: Job, method: aggregation.TouchedRows, param: ParamSpec) -> tuple[float, str]:
     task = job.task
     heads = [(unit, other) for unit in task.units for other in unit.params if other.role == "head"]
-    shape = param._placement.join_slices(param.shape)
-    has_own_head = any(head._placement.join_slices(head.shape)[0] == shape[0] for _, head in heads)
+    shape = param.placement.join_slices(param.shape)
+    has_own_head = any(head.placement.join_slices(head.shape)[0] == shape[0] for _, head in heads)
     if scenario.schedule.differs:
         return 1.0, ", because the inner optimizer can change every row"
     if scenario.privacy or scenario.attack or job.compressions.shards:

@@ -205,7 +205,7 @@ class Scenario(Settings):
         return self.schedule.adapt_codecs({kind: native(format_) for kind, format_ in dtypes.items()} | configured)
 
     @property
-    def _accumulate_sync(self) -> str:
+    def effective_accumulate_sync(self) -> str:
         """The ``accumulate_sync`` that takes effect on this mesh."""
         if self.accumulate_sync == "every":
             return "every"
@@ -333,5 +333,5 @@ def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     mesh, rule = scenario.mesh.shape.per_stage, scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:
-            placement = param._placement
+            placement = param.placement
             check_parameter(rule, placement.join_slices(param.shape), param.name, placement.restrict_mesh(mesh))

@@ -318,7 +318,7 @@ def _note_frozen(task: Task) -> Iterator[str]:
     params = [param for unit in task.units for param in unit.params]
     frozen = [param for param in params if not param.trained]
     if frozen:
-        elements, total = (sum(prod(p.shape) * p._placement.experts for p in group) for group in (frozen, params))
+        elements, total = (sum(prod(p.shape) * p.placement.experts for p in group) for group in (frozen, params))
         yield (
             f"{len(frozen)} of {len(params)} parameters are frozen ({elements:,} of {total:,} elements): they are "
             "sharded and gathered like the others, but have no gradients"

@@ -14,7 +14,7 @@ from simdist.optimizers import Rule
 from simdist.scenario.overrides import override
 from simdist.scenario.scenario import Scenario
 from simdist.scenario.variable_length import has_unequal_payloads
-from simdist.settings import Settings
+from simdist.settings import Settings, is_built_in
 from simdist.workloads.workload import Task
 
 #: From this many workers on, with passes of at most this many FLOPs each, ``inline`` mostly pays for Python calls.
@@ -86,6 +86,6 @@ def _has_user_code(cls: type[Settings]) -> bool:
     return any(
         inspect.isroutine(member) and not name.startswith(("__", "model_"))
         for base in cls.__mro__
-        if base not in (*Settings.__mro__, ABC) and not base.__module__.startswith("simdist.")
+        if base not in (*Settings.__mro__, ABC) and not is_built_in(base)
         for name, member in vars(base).items()
     )

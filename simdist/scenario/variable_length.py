@@ -38,7 +38,7 @@ def has_unequal_payloads(scenario: Any) -> bool:
 
 def _sends_touched_rows(scenario: Any) -> bool:
     method = scenario.compression.replicas or getattr(scenario.schedule, "compression", None)
-    parts = method._list_parts() if isinstance(method, Aggregation) else []
+    parts = method.list_compressors() if isinstance(method, Aggregation) else []
     return any(isinstance(part, aggregation.TouchedRows) for part in parts)
 
 

@@ -189,5 +189,5 @@ _OTHER_EXPORTS = (
     "simdist.schedules.robust.gradient_coding:SequentialCoding",
 )
 
-schedules._declare(_METHODS)
+schedules.declare_lazily(_METHODS)
 export_lazily(__name__, [*_METHODS.values(), *_OTHER_EXPORTS])

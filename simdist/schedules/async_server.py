@@ -178,12 +178,12 @@ class AsyncServerProgram(ServerProgram):
         """Simulate the compute time of one micro-batch's passes, issued as one group of operations."""
         job, passes = self.job, self.passes
         forward = [
-            compute_forward(worker, segment.scale(scales), job.computes_in, job.precision._float8)
+            compute_forward(worker, segment.scale(scales), job.computes_in, job.precision.float8)
             for segment in passes.forward
         ]
         checkpointing = job.activation_checkpointing
         backward = [
-            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing, job.precision._float8)
+            compute_backward(worker, segment.scale(scales), job.computes_in, checkpointing, job.precision.float8)
             for segment in passes.backward * (1 + sum(one.extra_backward_passes for one in job.transforms))
             if segment.runs
         ]

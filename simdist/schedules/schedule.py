@@ -69,6 +69,8 @@ class Schedule(Settings, ABC):
     #: Whether the program can train one stage of a pipeline (``mesh.stages``). It must then train only through
     #: ``Replica.train``, once per step on every stage of a replica, and evaluate only through ``Replica``.
     supports_stages: ClassVar[bool] = False
+    #: Whether a run's first steps equal a longer run's, so that studies share them. A subclass must set it again.
+    ignores_total_steps: ClassVar[bool] = True
 
     #: Whether replicas have their own parameters between synchronizations, so that each can be evaluated separately.
     differs: ClassVar[bool] = False

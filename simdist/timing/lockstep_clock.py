@@ -55,8 +55,8 @@ class ExposedTimeTracker:
 class LockstepClock:
     """Clock that adds up the simulated durations of training steps in which all workers run the same operations."""
 
-    def __init__(self, pricer: StepSimulator) -> None:
-        self._pricer = pricer
+    def __init__(self, simulator: StepSimulator) -> None:
+        self._simulator = simulator
         self._start = 0.0
         self._now = 0.0
         self._lag: tuple[float, ...] | None = None
@@ -73,9 +73,9 @@ class LockstepClock:
         state = {"start": self._start, "now": self._now, "lag": lag, "number": self._number}
         return {**state, "in_flight": [list(one.start) for one in self._in_flight]} if self._in_flight else state
 
-    def change_mesh(self, pricer: StepSimulator) -> None:
-        """Time the following steps with ``pricer``, whose workers start together with no transfer in flight."""
-        self._pricer = pricer
+    def change_mesh(self, simulator: StepSimulator) -> None:
+        """Time the following steps with ``simulator``, whose workers start together with no transfer in flight."""
+        self._simulator = simulator
         self._start = self._now
         self._lag = None
         self._in_flight = ()
@@ -83,7 +83,7 @@ class LockstepClock:
 
     def predict_end(self, ops: StepOps) -> float:
         """Return the time at which the next step would end if it consisted of ``ops``."""
-        timing = self._pricer.simulate(ops, self._lag, self._number + 1, self._start, self._in_flight)
+        timing = self._simulator.simulate(ops, self._lag, self._number + 1, self._start, self._in_flight)
         return self._start + timing.duration
 
     def advance(self, ops: StepOps) -> StepTimes:
@@ -92,9 +92,9 @@ class LockstepClock:
         if self._steady is not None and self._steady[0] is ops:
             timing = self._steady[1]
         else:
-            timing = self._pricer.simulate(ops, self._lag, self._number, self._start, self._in_flight)
+            timing = self._simulator.simulate(ops, self._lag, self._number, self._start, self._in_flight)
             repeats = (
-                self._pricer.is_stationary and timing.lag_after == self._lag and timing.in_flight == self._in_flight
+                self._simulator.is_stationary and timing.lag_after == self._lag and timing.in_flight == self._in_flight
             )
             self._steady = (ops, timing) if repeats else None
         start = self._start

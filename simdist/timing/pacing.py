@@ -49,8 +49,8 @@ class Pacer:
         sleep: sleeps for a number of wall-clock seconds.
     """
 
-    def __init__(self, pricer: StepSimulator, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
-        self._simulated = LockstepClock(pricer)
+    def __init__(self, simulator: StepSimulator, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
+        self._simulated = LockstepClock(simulator)
         self._clock = clock
         self._sleep = sleep
         self._origin: float | None = None

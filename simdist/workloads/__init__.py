@@ -41,5 +41,5 @@ _WORKLOADS = {
     "module": "simdist.workloads.user_module:ModuleWorkload",
 }
 
-workloads._declare(_WORKLOADS)
+workloads.declare_lazily(_WORKLOADS)
 export_lazily(__name__, [*_WORKLOADS.values(), "simdist.workloads.lora:LoRA"])

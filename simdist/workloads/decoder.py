@@ -215,7 +215,7 @@ class Decoder(Workload):
             for spec in specs
         )
 
-    def _describe_expert_split(self, size: int) -> ExpertSplit | None:
+    def describe_expert_split(self, size: int) -> ExpertSplit | None:
         """Return the layers that ``size`` expert-parallel workers divide, or None if there are none."""
         if size == 1 or not (self.experts and self.active_experts):
             return None
@@ -266,7 +266,7 @@ class DecoderTask(BaseDecoderTask):
         _experts: int = 1,
     ) -> None:
         self.settings, self._seed = settings, seed
-        self._expert_split = settings._describe_expert_split(_experts)
+        self.expert_split = settings.describe_expert_split(_experts)
         blocks = [settings._list_local_specs(f"blocks.{i}.", _experts) for i in range(settings.depth)]
         shape = settings.batch, settings.context, settings.width
         super().__init__(settings.root_specs(), blocks, shape, dtype, device)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.compute_types import Checkpointing, count_attended_keys
+from simdist.settings import is_built_in
 from simdist.workloads.activation_memory import measure_footprint
 from simdist.workloads.data.shards import DataShards
 from simdist.workloads.data.windows import WindowSampler
@@ -52,7 +53,7 @@ class BaseDecoderTask(Task):
         self._context = len(self._tables[dtype].mask)
         self._text: WindowSampler | None = None
         self.data_hash, self.validation = "none (plan)", []
-        self.validates_safely = type(self).__module__.startswith("simdist.")
+        self.validates_safely = is_built_in(self)
         self.samples_per_step = stream_shape[0] * self._context
         self.units = self._build_units(root, blocks)
 

@@ -71,7 +71,7 @@ class LocalExperts:
         for layer, numel in self._routed.items():
             unit = next(u.name for u in task.units if any(param.name.startswith(paths[layer]) for param in u.params))
             layers[unit] = (*layers.get(unit, ()), ExpertLayer(self._counts[layer], numel))
-        task._expert_split = ExpertSplit(self._size, layers)
+        task.expert_split = ExpertSplit(self._size, layers)
 
 
 def _mark_expert(prefixes: tuple[str, ...], placement: Placement, spec: ParamSpec) -> ParamSpec:

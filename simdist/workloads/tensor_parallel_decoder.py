@@ -75,7 +75,7 @@ class TensorParallelDecoder(BaseDecoderTask):
         blocks = [tuple(replace(spec, name=f"blocks.{i}.{spec.name}") for spec in block) for i in range(settings.depth)]
         super().__init__(root, blocks, shape, dtype, META)
         self.tensor_split = self._describe_split()
-        self._expert_split = settings._describe_expert_split(experts)
+        self.expert_split = settings.describe_expert_split(experts)
 
     def initial(self) -> dict[str, Tensor]:
         specs = (spec for unit in self.units for spec in unit.params)
@@ -106,7 +106,7 @@ class TensorParallelDecoder(BaseDecoderTask):
             return spec
         dim -= min(len(spec.shape), 2)  # from the end, because a stack of experts has a further dimension
         shape = tuple(-(-n // self._size) if i == dim else n for i, n in enumerate(spec.shape, -len(spec.shape)))
-        return replace(spec, shape=shape, _placement=spec._placement._replace(tensor=self._size, tensor_dim=dim))
+        return replace(spec, shape=shape, _placement=spec.placement._replace(tensor=self._size, tensor_dim=dim))
 
     def _describe_split(self) -> TensorSplit:
         tokens, sequence_parallel = self.samples_per_step, self._stream_parts > 1

@@ -167,9 +167,9 @@ class Transformers(Workload):
     def build(self, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:
         if device.type != "meta":
             return self._build_task(self.load_config(), seed, dtype, device)
-        return self._trace(seed, dtype)
+        return self.trace_module(seed, dtype)
 
-    def _trace(self, seed: int, dtype: torch.dtype, experts: int = 1) -> ModuleTask:
+    def trace_module(self, seed: int, dtype: torch.dtype, experts: int = 1) -> ModuleTask:
         """Return the task on the meta device, for one of ``experts`` expert-parallel workers."""
         config = self.load_config()
         key = repr(self), config.to_json_string(use_diff=False), seed, dtype, experts

@@ -30,7 +30,7 @@ from simdist.workloads.module_adapter.fused_weights import SplitSetting
 from simdist.workloads.module_adapter.layout import RoleSetting
 from simdist.workloads.module_adapter.module_task import ModuleTask as ModuleTask
 from simdist.workloads.partition import PartitionSetting
-from simdist.workloads.user_objects.loan import Loan, open_loan
+from simdist.workloads.user_objects.module_isolation import Loan, open_loan
 from simdist.workloads.workload import Workload, workloads
 
 #: Default fraction of the dataset that is held out for validation.
@@ -168,7 +168,7 @@ class ModuleWorkload(Workload):
         with open_loan() as loan:
             return self._build_task(loan, seed, dtype, device)
 
-    def _list_functions(self) -> dict[str, str]:
+    def list_user_functions(self) -> dict[str, str]:
         return {"model": self.model} if self.loss is None else {"model": self.model, "loss": self.loss}
 
     def _build_task(self, loan: Loan, seed: int, dtype: torch.dtype, device: torch.device) -> ModuleTask:

@@ -69,6 +69,11 @@ class ParamSpec:
     _placement: Placement = field(default=UNSPLIT, repr=False)
 
     @property
+    def placement(self) -> Placement:
+        """How tensor and expert parallelism divide the parameter."""
+        return self._placement
+
+    @property
     def moves(self) -> bool:
         """Whether training changes the parameter."""
         return self.trained and self.reached
@@ -102,6 +107,11 @@ class Unit:
     again: RecomputeFractions = FULL_RECOMPUTE
     gradients: InOrder = ()
     _operators: tuple[PassOperators | None, PassOperators | None] = field(default=(None, None), repr=False)
+
+    @property
+    def operators(self) -> tuple[PassOperators | None, PassOperators | None]:
+        """The operators of the forward and the backward pass."""
+        return self._operators
 
 
 class Footprint(NamedTuple):
@@ -157,8 +167,8 @@ class Task(LegacyTask, ABC):
         differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
-        _expert_split: The same under expert parallelism.
-        _label_counter: Gives the weight of a micro-batch in a step, or is None for equal weights.
+        expert_split: The same under expert parallelism.
+        label_counter: Gives the weight of a micro-batch in a step, or is None for equal weights.
     """
 
     units: tuple[Unit, ...]
@@ -176,8 +186,8 @@ class Task(LegacyTask, ABC):
     notes: tuple[str, ...] = ()
     data_shards: DataShards | None = None
     tensor_split: TensorSplit | None = None
-    _expert_split: ExpertSplit | None = None
-    _label_counter: LabelCounter | None = None
+    expert_split: ExpertSplit | None = None
+    label_counter: LabelCounter | None = None
     metrics: tuple[str, ...] = ()
     pools_validation: bool = False
     validates_safely: bool = False
@@ -378,7 +388,7 @@ class Workload(Settings, ABC):
     #: Whether runs save the final model unless ``checkpoint.save_model`` is set.
     saves_model: ClassVar[bool] = False
 
-    def _list_functions(self) -> dict[str, str]:
+    def list_user_functions(self) -> dict[str, str]:
         """Return the import paths of the user's functions that determine the loss of a batch, by their settings."""
         return {}
 

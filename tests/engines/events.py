@@ -43,6 +43,6 @@ def trained(chosen: Scenario) -> Trained:
     with build_event_engine(chosen, build_job(chosen, build_task(chosen))) as engine:
         loop = EventLoop(engine, timeline, found, EventLog(chosen.workers))
         loop.run()
-        assert loop.parcels == {}
+        assert loop.payload_refs == {}
         found.params, found.seconds = engine.parameters() or {}, timeline.now
     return found

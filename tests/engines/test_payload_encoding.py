@@ -334,7 +334,7 @@ def test_programs_without_steps_draw_anew_for_every_collective() -> None:
         )
         asked = block.resume(dict.fromkeys(range(2)))
         for event in (0, 1):
-            answer = (CollectiveDelivery("shards", event, tuple(one.parcels[0] for one in asked), (0, 1), 1),)
+            answer = (CollectiveDelivery("shards", event, tuple(one.payload_refs[0] for one in asked), (0, 1), 1),)
             asked = block.resume(dict.fromkeys(range(2), answer))
         assert [one.ops for one in asked] == [None, None]
         found = block.parameters()

@@ -162,7 +162,7 @@ class TestHeadline:
 
 def time_pass(operators, **settings):
     op = ComputeOp(operators.attention_flops, operators=operators)
-    return ComputeSettings(device="h100", **settings)._operator_model.estimate_seconds(op)
+    return ComputeSettings(device="h100", **settings).operator_model.estimate_seconds(op)
 
 
 @pytest.mark.parametrize(("length", "microseconds"), [(2048, 368 + 1631), (4096, 1237 + 4643), (8192, 4817 + 15308)])

@@ -16,9 +16,9 @@ import pytest
 import simdist
 from simdist.errors import ProgramError
 from simdist.launcher.driver import files
-from simdist.launcher.shapes.native_writers import MAX_COPIED_BYTES
-from simdist.launcher.shapes.overlay_changes import OverlayChanges
-from simdist.launcher.shapes.overlays import OPT_OUT
+from simdist.launcher.file_protection.native_writers import MAX_COPIED_BYTES
+from simdist.launcher.file_protection.overlay_changes import OverlayChanges
+from simdist.launcher.file_protection.overlays import OPT_OUT
 
 SCRIPTS = Path(__file__).with_name("scripts")
 TABLE = runpy.run_path(str(SCRIPTS / "file_writers.py"))

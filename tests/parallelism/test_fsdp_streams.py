@@ -44,7 +44,7 @@ def check(chosen: Scenario, ahead: int = 1, within: float = 1e-9) -> None:
     for speed in SPEEDS:
         done = ends(device.work, partial(seconds, speed))
         theirs = max(done[: device.steps[-1]]) - max(done[: device.steps[-2]])
-        assert pricer(chosen, speed, ahead).simulate(step).duration == pytest.approx(theirs, rel=within), speed
+        assert simulator(chosen, speed, ahead).simulate(step).duration == pytest.approx(theirs, rel=within), speed
 
 
 def seconds(speed: float, one: Work) -> float:
@@ -54,7 +54,7 @@ def seconds(speed: float, one: Work) -> float:
     return ways * (one.group_size - 1) / one.group_size * one.size / BYTES
 
 
-def pricer(chosen: Scenario, speed: float, ahead: int) -> StepSimulator:
+def simulator(chosen: Scenario, speed: float, ahead: int) -> StepSimulator:
     compute = model_with_speeds([speed] * chosen.workers)
     # a link for each pair, so that the axes of a mesh do not meet
     topology = Star if 1 in (chosen.mesh.replicas, chosen.mesh.shards) else FullMesh

@@ -16,7 +16,7 @@ import torch
 from simdist.commands.declarations import training
 from simdist.ray import embedded
 from simdist.ray.cluster import keep_connected
-from simdist.ray.event_engine import MAX_INLINE_BYTES, pack_parcel, unpack_parcel
+from simdist.ray.event_engine import MAX_INLINE_BYTES, pack_parcel, resolve_payload_ref
 from tests.runs.test_bad_runs import descendants
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs the fork server and /proc")
@@ -66,9 +66,9 @@ def test_only_large_payloads_use_the_object_store() -> None:
     with keep_connected(None, 1):
         for size, kind in ((4, bytes), (MAX_INLINE_BYTES, ray.ObjectRef)):
             payload = torch.arange(size, dtype=torch.bfloat16).view(2, -1).T
-            parcel = pack_parcel(payload)
-            assert isinstance(parcel, kind)
-            torch.testing.assert_close(unpack_parcel(parcel), payload, rtol=0, atol=0, check_stride=True)
+            payload_ref = pack_parcel(payload)
+            assert isinstance(payload_ref, kind)
+            torch.testing.assert_close(resolve_payload_ref(payload_ref), payload, rtol=0, atol=0, check_stride=True)
 
 
 SCRIPT = """

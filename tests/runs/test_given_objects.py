@@ -26,7 +26,7 @@ from simdist.testing import check_method
 from simdist.workloads import Task
 from simdist.workloads.module_adapter.meta_module import ModuleShapes
 from simdist.workloads.user_objects import shared_tensors
-from simdist.workloads.user_objects.loan import open_loan
+from simdist.workloads.user_objects.module_isolation import open_loan
 from tests.runs import given_objects as given
 
 FILE = given.__name__

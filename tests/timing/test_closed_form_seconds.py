@@ -53,6 +53,6 @@ def test_an_all_reduce_takes_its_closed_form(name: str, members: int, exact: boo
     size = members * 12_000
     rounds, share = FORMS[name](members)
     network, compute = Star(bandwidth=B, latency=L).network(members), model_with_speeds([1e12] * members)
-    pricer = StepSimulator(network, (1, members), collectives_named(name), compute, exact=exact)
+    simulator = StepSimulator(network, (1, members), collectives_named(name), compute, exact=exact)
     step = ((CollectiveOp("all_reduce", "shards", "optimizer", "w", "fp32", size),),)
-    assert pricer.simulate(step).duration == pytest.approx(rounds * 2 * L + share * 8 * size / B, rel=1e-12)
+    assert simulator.simulate(step).duration == pytest.approx(rounds * 2 * L + share * 8 * size / B, rel=1e-12)

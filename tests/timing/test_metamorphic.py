@@ -48,7 +48,7 @@ def changed(topology: Topology, **changes: Any) -> Topology:
     return type(topology).model_validate({**topology.model_dump(), **changes})
 
 
-def pricer(
+def simulator(
     mesh: tuple[int, int],
     topology: Topology,
     policy: Overlap | None = None,
@@ -62,7 +62,7 @@ def pricer(
 
 
 def duration(setup: str, policy: str, topology: Topology, step: StepOps | None = None, plan: str = "ring") -> float:
-    price = pricer(SETUPS[setup].mesh, topology, POLICIES[policy], plan).simulate
+    price = simulator(SETUPS[setup].mesh, topology, POLICIES[policy], plan).simulate
     return price(recorded(setup) if step is None else step).duration
 
 
@@ -105,7 +105,7 @@ def test_fewer_bytes_may_be_slower_where_a_library_changes_its_plan() -> None:
     """
     slow = Star(bandwidth=1e4, latency=0)
     times = [
-        pricer((8, 1), slow, plan="mpi")
+        simulator((8, 1), slow, plan="mpi")
         .simulate(((CollectiveOp("all_reduce", "replicas", "grad_reduce", "w", "fp32", size),),))
         .duration
         for size in (2048, 2056)
@@ -130,7 +130,7 @@ def test_more_bandwidth_may_be_slower_where_traffic_meets() -> None:
     )
     step = tuple(task.ops for task in tasks)
     times = [
-        pricer((1, 2), Star(bandwidth=rate, latency=0), Given(tasks=tasks), compute=ComputeModel(1.0, (1.0,)))
+        simulator((1, 2), Star(bandwidth=rate, latency=0), Given(tasks=tasks), compute=ComputeModel(1.0, (1.0,)))
         .simulate(step)
         .duration
         for rate in (8e3, 8e3 * 8 / 7)
@@ -184,7 +184,7 @@ def test_permuting_slow_workers_along_with_everything_changes_nothing() -> None:
     times = []
     for turn in range(4):
         compute = replace(COMPUTE, slowness=tuple(np.roll(slowness, turn).tolist()))
-        timing = pricer((2, 2), NETWORKS["star"], NoOverlap(), compute=compute).simulate(step)
+        timing = simulator((2, 2), NETWORKS["star"], NoOverlap(), compute=compute).simulate(step)
         times.append((timing.duration, timing.compute_seconds))
     assert times == pytest.approx(np.array([times[0]] * 4), rel=1e-11)
 
@@ -207,8 +207,8 @@ def test_time_has_no_unit(setup: str, policy: str) -> None:
         island_latency=topology.island_latency * factor,
     )
     compute = replace(COMPUTE, slowness=(factor,))
-    one = pricer(mesh, topology, POLICIES[policy]).simulate(step)
-    other = pricer(mesh, slower, POLICIES[policy], compute=compute).simulate(step)
+    one = simulator(mesh, topology, POLICIES[policy]).simulate(step)
+    other = simulator(mesh, slower, POLICIES[policy], compute=compute).simulate(step)
     assert other.duration == pytest.approx(one.duration * factor, rel=1e-10)
     assert other.hidden_comm_seconds == pytest.approx(one.hidden_comm_seconds * factor, rel=1e-8, abs=1e-12 * factor)
     np.testing.assert_allclose(other.end, one.end * factor, rtol=1e-10)
@@ -246,7 +246,7 @@ def test_links_carry_every_byte_once_and_never_more_than_they_can(setup: str, po
     mesh, step = SETUPS[setup].mesh, recorded(setup)
     workers = mesh[0] * mesh[1]
     network = NETWORKS[name].network(workers)
-    price = pricer(mesh, NETWORKS[name], POLICIES[policy])
+    price = simulator(mesh, NETWORKS[name], POLICIES[policy])
     used = watched(price, step, workers)
     integral = np.zeros(len(network.links))
     for (start, rates), (end, _) in itertools.pairwise(used):
@@ -276,7 +276,7 @@ def test_a_replica_that_shares_no_link_changes_nothing(setup: str, topology: str
     )
     for policy in POLICIES.values():
         if suits(policy, (1, 4)):
-            one, two = (pricer((replicas, 4), network, policy).simulate(step) for replicas in (1, 2))
+            one, two = (simulator((replicas, 4), network, policy).simulate(step) for replicas in (1, 2))
             np.testing.assert_allclose(two.end, np.hstack([one.end, one.end]), rtol=1e-12)
 
 
@@ -284,7 +284,7 @@ def test_replicas_that_share_an_uplink_do_slow_each_other() -> None:
     """So that the law above can fail."""
     spread = TwoLevel(island_size=4, bandwidth=1e7, island_bandwidth=1e8, placement="spread")
     step = ((CollectiveOp("all_gather", "shards", "param_gather", "w", "fp32", 10**5),),)
-    one, two = (pricer((replicas, 4), spread).simulate(step).duration for replicas in (1, 2))
+    one, two = (simulator((replicas, 4), spread).simulate(step).duration for replicas in (1, 2))
     assert two > 1.5 * one
 
 

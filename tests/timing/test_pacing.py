@@ -51,12 +51,12 @@ class FakeTime:
         return self.now - begin
 
 
-def pricer(speeds: tuple[float, ...] = (1e10, 1e10)) -> StepSimulator:
+def simulator(speeds: tuple[float, ...] = (1e10, 1e10)) -> StepSimulator:
     return StepSimulator(Star(bandwidth=1e8, latency=1e-3).network(2), (1, 2), Ring(), model_with_speeds(speeds))
 
 
 def simulated(steps: list[StepOps], speeds: tuple[float, ...] = (1e10, 1e10)) -> float:
-    clock = LockstepClock(pricer(speeds))
+    clock = LockstepClock(simulator(speeds))
     return [clock.advance(step).simulated_seconds for step in steps][-1]
 
 
@@ -65,13 +65,13 @@ def simulated(steps: list[StepOps], speeds: tuple[float, ...] = (1e10, 1e10)) ->
 def test_a_fast_machine_takes_exactly_the_simulated_time(steps: list[StepOps], speeds: tuple[float, ...]) -> None:
     for slow in (0.0, 1e-4):
         time = FakeTime(slow)
-        passed = time.play(Pacer(pricer(speeds), time.clock, time.sleep), steps)
+        passed = time.play(Pacer(simulator(speeds), time.clock, time.sleep), steps)
         assert passed == pytest.approx(simulated(steps, speeds), rel=1e-9)
 
 
 def test_every_wave_is_held_to_its_own_end() -> None:
     time = FakeTime()
-    time.play(Pacer(pricer(), time.clock, time.sleep), [STEP, STEP])
+    time.play(Pacer(simulator(), time.clock, time.sleep), [STEP, STEP])
     # compute 0.1 s; a path of two links and half of 10^6 bytes at 10^8 bit/s; then the longer of sleep and compute
     wave = [0.1, 2e-3 + 0.04, 0.25]
     assert time.slept == pytest.approx(wave * 2, rel=1e-9)
@@ -79,13 +79,13 @@ def test_every_wave_is_held_to_its_own_end() -> None:
 
 def test_a_slow_machine_falls_behind_and_never_sleeps() -> None:
     time = FakeTime(slow=10.0)
-    time.play(Pacer(pricer(), time.clock, time.sleep), [STEP] * 3)
+    time.play(Pacer(simulator(), time.clock, time.sleep), [STEP] * 3)
     assert time.slept == pytest.approx([0.1], rel=1e-9), "only the first wave, from whose work on time is measured"
 
 
 def test_a_hiccup_is_caught_up_with() -> None:
     time, steps = FakeTime(), [STEP] * 3
-    pacer = Pacer(pricer(), time.clock, time.sleep)
+    pacer = Pacer(simulator(), time.clock, time.sleep)
     begin = time.now
     for number, step in enumerate(steps):
         for wave in range(len(step)):

@@ -31,7 +31,7 @@ def collective(op: str = "all_reduce", axis: str = "shards", size: int = 1000, t
     return CollectiveOp(op, axis, "optimizer", tensor, "fp32", size)
 
 
-def pricer(
+def simulator(
     topology: Topology,
     mesh: tuple[int, int],
     plan: Plan | None = None,
@@ -97,7 +97,7 @@ def test_ring_all_reduce_on_a_star(members: int, exact: bool) -> None:
     """2 (n-1) rounds, each one path's latency (two links) and S/n bytes at full rate."""
     size, rate, latency = members * 12345, 1e8, 3e-4
     step = ((collective(size=size),),)
-    timing = pricer(Star(bandwidth=rate, latency=latency), (1, members), exact=exact).simulate(step)
+    timing = simulator(Star(bandwidth=rate, latency=latency), (1, members), exact=exact).simulate(step)
     expected = 2 * (members - 1) * 2 * latency + 2 * (members - 1) / members * 8 * size / rate
     assert timing.duration == pytest.approx(expected, rel=1e-12)
     assert timing.waves == (((0.0, timing.duration),),)
@@ -107,7 +107,7 @@ def test_ring_all_reduce_on_a_star(members: int, exact: bool) -> None:
 def test_direct_all_reduce_on_a_star(exact: bool) -> None:
     """Two rounds; each link carries n-1 messages of S/n bytes in each."""
     step = ((collective(size=4000),),)
-    timing = pricer(Star(bandwidth=8e6, latency=1e-3), (1, 4), Direct(), exact=exact).simulate(step)
+    timing = simulator(Star(bandwidth=8e6, latency=1e-3), (1, 4), Direct(), exact=exact).simulate(step)
     assert timing.duration == pytest.approx(2 * (2e-3 + 3 * 1e-3), rel=1e-12)
 
 
@@ -119,7 +119,7 @@ def test_replica_groups_across_islands_share_the_uplink(exact: bool) -> None:
     2 (island_latency + latency). The shards axis stays within the islands and does not feel the slow links.
     """
     topology = TwoLevel(island_size=4, bandwidth=1e9, latency=1e-3, island_bandwidth=1e11, island_latency=1e-6)
-    price = pricer(topology, (2, 4), exact=exact).simulate
+    price = simulator(topology, (2, 4), exact=exact).simulate
     size = 10**6
     across = price(((collective(axis="replicas", size=size),),))
     assert across.duration == pytest.approx(2 * (2 * (1e-3 + 1e-6) + 8 * (size / 2) / (1e9 / 4)), rel=1e-12)
@@ -130,16 +130,16 @@ def test_replica_groups_across_islands_share_the_uplink(exact: bool) -> None:
 def test_topology_matters() -> None:
     """The same bytes take longer when groups share a link."""
     step = ((collective(axis="replicas", size=10**6),),)
-    star = pricer(Star(bandwidth=1e9, latency=0), (2, 4)).simulate(step).duration
+    star = simulator(Star(bandwidth=1e9, latency=0), (2, 4)).simulate(step).duration
     islands = (
-        pricer(TwoLevel(island_size=4, bandwidth=1e9, latency=0, island_latency=0), (2, 4)).simulate(step).duration
+        simulator(TwoLevel(island_size=4, bandwidth=1e9, latency=0, island_latency=0), (2, 4)).simulate(step).duration
     )
     assert islands == pytest.approx(4 * star, rel=1e-12)
 
 
 @pytest.mark.parametrize("exact", [False, True])
 def test_a_wave_lasts_as_long_as_its_longest_part(exact: bool) -> None:
-    price = pricer(Star(bandwidth=8e6, latency=1e-3), (1, 2), speeds=[1.0, 1.0], exact=exact).simulate
+    price = simulator(Star(bandwidth=8e6, latency=1e-3), (1, 2), speeds=[1.0, 1.0], exact=exact).simulate
     timing = price(((ComputeOp(0.004), collective(size=2000), ComputeOp(0.005), SleepOp(0.001)), (SleepOp(1.0),)))
     near = pytest.approx
     assert timing.waves == (
@@ -152,7 +152,7 @@ def test_a_wave_lasts_as_long_as_its_longest_part(exact: bool) -> None:
 
 @pytest.mark.parametrize("exact", [False, True])
 def test_diagnostics_are_free(exact: bool) -> None:
-    price = pricer(Star(), (1, 4), exact=exact).simulate
+    price = simulator(Star(), (1, 4), exact=exact).simulate
     free = replace(collective(size=10**9), purpose=DIAGNOSTIC)
     assert price(((free,),)).duration == 0.0
     assert price(((free, collective()),)).duration == price(((collective(),),)).duration
@@ -160,7 +160,7 @@ def test_diagnostics_are_free(exact: bool) -> None:
 
 def test_a_step_of_nothing_takes_no_time() -> None:
     for exact in (False, True):
-        timing = pricer(Star(), (1, 4), exact=exact).simulate(())
+        timing = simulator(Star(), (1, 4), exact=exact).simulate(())
         assert (timing.duration, timing.lag_after, timing.waves) == (0.0, (0.0,) * 4, ())
 
 
@@ -168,19 +168,19 @@ def test_a_step_of_nothing_takes_no_time() -> None:
 
 
 def test_the_closed_evaluation_is_the_one_that_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    price = pricer(Star(), (2, 4))
+    price = simulator(Star(), (2, 4))
     monkeypatch.setattr(FlowReplay, "run", lambda *_: pytest.fail("a symmetric step was replayed"))
     price.simulate(((collective(size=1001), ComputeOp(1e9)), (collective(axis="replicas", size=999),)))
     with pytest.raises(BaseException, match="was replayed"):
-        pricer(Star(), (2, 4), exact=True).simulate(((collective(),),))
+        simulator(Star(), (2, 4), exact=True).simulate(((collective(),),))
 
 
 def test_groups_that_drift_apart_are_replayed() -> None:
     """3 x 2 on islands of 3: workers 0, 1 share an island, as do 4, 5, but 2, 3 do not: they take longer."""
     topology = TwoLevel(island_size=3, bandwidth=1e7, latency=1e-3)
     step = ((collective(axis="shards", size=10**5),), (collective(axis="replicas", size=10**4),))
-    timing = pricer(topology, (3, 2)).simulate(step)
-    assert_same(timing, pricer(topology, (3, 2), exact=True).simulate(step))
+    timing = simulator(topology, (3, 2)).simulate(step)
+    assert_same(timing, simulator(topology, (3, 2), exact=True).simulate(step))
     assert timing.end[0, 0] < timing.end[0, 2]
 
 
@@ -200,8 +200,8 @@ def test_more_bandwidth_is_never_slower(
     step: StepOps, mesh: tuple[int, int], rate: float, factor: float, exact: bool
 ) -> None:
     """For one kind of collective per wave. (Several at once may suffer Graham's anomaly, as on a real network.)"""
-    slow = pricer(Star(bandwidth=rate), mesh, exact=exact).simulate(step).duration
-    fast = pricer(Star(bandwidth=rate * factor), mesh, exact=exact).simulate(step).duration
+    slow = simulator(Star(bandwidth=rate), mesh, exact=exact).simulate(step).duration
+    fast = simulator(Star(bandwidth=rate * factor), mesh, exact=exact).simulate(step).duration
     assert fast <= slow * (1 + 1e-12)
 
 
@@ -212,7 +212,7 @@ def test_halving_the_bytes_is_never_slower(step: StepOps, mesh: tuple[int, int])
         tuple(replace(op, payload_bytes=op.payload_bytes // 2) if isinstance(op, CollectiveOp) else op for op in wave)
         for wave in step
     )
-    price = pricer(Star(bandwidth=1e8), mesh).simulate
+    price = simulator(Star(bandwidth=1e8), mesh).simulate
     assert price(halved).duration <= price(step).duration * (1 + 1e-12)
 
 
@@ -223,8 +223,8 @@ def test_without_latency_and_compute_time_scales_with_the_bandwidth(
     step: StepOps, mesh: tuple[int, int], factor: float, exact: bool
 ) -> None:
     step = tuple(tuple(op for op in wave if isinstance(op, CollectiveOp)) for wave in step)
-    one = pricer(Star(bandwidth=1e8, latency=0), mesh, exact=exact).simulate(step).duration
-    other = pricer(Star(bandwidth=1e8 * factor, latency=0), mesh, exact=exact).simulate(step).duration
+    one = simulator(Star(bandwidth=1e8, latency=0), mesh, exact=exact).simulate(step).duration
+    other = simulator(Star(bandwidth=1e8 * factor, latency=0), mesh, exact=exact).simulate(step).duration
     assert other * factor == pytest.approx(one, rel=1e-11)
 
 
@@ -235,7 +235,7 @@ def test_infinite_bandwidth_without_latency_leaves_the_time_to_compute(
     step: StepOps, mesh: tuple[int, int], exact: bool
 ) -> None:
     step = tuple(tuple(op for op in wave if not isinstance(op, SleepOp)) for wave in step)
-    timing = pricer(Star(bandwidth=1e30, latency=0), mesh, exact=exact).simulate(step)
+    timing = simulator(Star(bandwidth=1e30, latency=0), mesh, exact=exact).simulate(step)
     flops = sum(op.flops for wave in step for op in wave if isinstance(op, ComputeOp))
     assert timing.duration == pytest.approx(flops / 1e12, rel=1e-12, abs=1e-20)
     assert timing.compute_seconds == pytest.approx(timing.duration, rel=1e-12, abs=1e-20)
@@ -247,7 +247,7 @@ def test_infinite_bandwidth_without_latency_leaves_the_time_to_compute(
 def test_a_synchronous_step_takes_as_long_as_its_slowest_worker() -> None:
     speeds = [1e12, 1e12, 0.25e12, 1e12]
     step = ((ComputeOp(1e12),), (collective(axis="workers", size=4000),))
-    timing = pricer(Star(bandwidth=8e6, latency=1e-3), (1, 4), speeds=speeds).simulate(step)
+    timing = simulator(Star(bandwidth=8e6, latency=1e-3), (1, 4), speeds=speeds).simulate(step)
     assert timing.duration == pytest.approx(4.0 + 6 * (2e-3 + 1e-3), rel=1e-12)
     assert timing.lag_after == (0.0,) * 4
     assert timing.compute_seconds == pytest.approx((1 + 1 + 4 + 1) / 4)
@@ -257,7 +257,7 @@ def test_a_synchronous_step_takes_as_long_as_its_slowest_worker() -> None:
 def test_lag_carries_over_and_chained_steps_equal_one_long_step() -> None:
     """Replicas that never talk drift apart; pricing step by step gives the times of one long step."""
     speeds = [1.0, 1.0, 0.5, 0.5]
-    price = pricer(Star(bandwidth=8e6, latency=1e-3), (2, 2), speeds=speeds).simulate
+    price = simulator(Star(bandwidth=8e6, latency=1e-3), (2, 2), speeds=speeds).simulate
     step: StepOps = ((ComputeOp(1.0),), (collective(axis="shards", size=2000),))
     whole = price(step * 3)
     start, lag = 0.0, (0.0,) * 4
@@ -271,7 +271,7 @@ def test_lag_carries_over_and_chained_steps_equal_one_long_step() -> None:
 
 
 def test_a_lag_is_made_good_at_the_next_meeting() -> None:
-    price = pricer(Star(bandwidth=8e6, latency=1e-3), (1, 2)).simulate
+    price = simulator(Star(bandwidth=8e6, latency=1e-3), (1, 2)).simulate
     timing = price(((collective(size=2000),),), (0.0, 0.5))
     assert timing.finish == pytest.approx((0.506, 0.506), rel=1e-12)
     assert timing.lag_after == (0.0, 0.0)
@@ -283,7 +283,7 @@ def test_a_lag_is_made_good_at_the_next_meeting() -> None:
 @settings(deadline=None, max_examples=40)
 @given(step=MIXED_STEPS, lag=st.floats(0, 1))
 def test_a_common_lag_only_shifts_the_step(step: StepOps, lag: float) -> None:
-    fast, exact = (pricer(TOPOLOGIES[0], (2, 2), exact=exact) for exact in (False, True))
+    fast, exact = (simulator(TOPOLOGIES[0], (2, 2), exact=exact) for exact in (False, True))
     assert_same(fast.simulate(step, (lag,) * 4), exact.simulate(step, (lag,) * 4))
     assert fast.simulate(step, (lag,) * 4).duration == pytest.approx(lag + fast.simulate(step).duration, rel=1e-12)
 
@@ -291,7 +291,7 @@ def test_a_common_lag_only_shifts_the_step(step: StepOps, lag: float) -> None:
 def test_settled_lags_are_priced_from_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow worker's lag reaches a fixed point to the bit, so a long run replays few steps."""
     speeds = [3e11, 7e11, 1.1e12, 1.3e12]
-    price = pricer(TOPOLOGIES[0], (2, 2), speeds=speeds)
+    price = simulator(TOPOLOGIES[0], (2, 2), speeds=speeds)
     step: StepOps = (
         (ComputeOp(1e9), collective(size=12345)),
         (collective(axis="workers", size=777),),
@@ -318,7 +318,7 @@ def test_a_step_is_replayed_message_by_message_and_once(monkeypatch: pytest.Monk
         (collective("all_gather", size=100_003 + k), collective("all_gather", size=9), ComputeOp(1e9))
         for k in range(60)
     )
-    price = pricer(Star(), (2, 4), exact=True)
+    price = simulator(Star(), (2, 4), exact=True)
     for _ in range(100):
         price.simulate(step)
     assert 0 < len(started) <= 60 * 2 * 3 * 8

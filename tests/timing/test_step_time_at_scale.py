@@ -36,7 +36,7 @@ def step(mesh: tuple[int, int], units: int = 4) -> StepOps:
     return tuple(waves)
 
 
-def pricer(topology: Topology, mesh: tuple[int, int], overlap: Overlap) -> StepSimulator:
+def simulator(topology: Topology, mesh: tuple[int, int], overlap: Overlap) -> StepSimulator:
     workers = mesh[0] * mesh[1]
     compute = ComputeModel(4e14, (1.0,) * workers)
     return StepSimulator(topology.network(workers), mesh, collectives_named("ring"), compute, overlap)
@@ -52,7 +52,7 @@ def ring(op: str, size: int, members: int) -> float:
 @pytest.mark.parametrize("mesh", [(1, 4096), (16, 256), (64, 64)])
 def test_a_step_of_4096_workers_is_its_closed_form(mesh: tuple[int, int]) -> None:
     ops = step(mesh)
-    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(ops)
+    timing = simulator(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(ops)
     members = {"shards": mesh[1], "replicas": mesh[0]}
     expected = sum(
         ring(op.op, op.payload_bytes, members[op.axis]) if isinstance(op, CollectiveOp) else 1e12 / 4e14
@@ -71,7 +71,7 @@ def test_equal_work_is_done_once(monkeypatch: pytest.MonkeyPatch) -> None:
     real = route_sets.drain
     monkeypatch.setattr(route_sets, "drain", lambda *what: (drained.append(len(what[1])), real(*what))[1])
     topology = Star(bandwidth=RATE, workers_per_host=8, host_bandwidth_shared=3e12)
-    pricer(topology, (1, 4096), NoOverlap()).simulate(step((1, 4096), units=40))
+    simulator(topology, (1, 4096), NoOverlap()).simulate(step((1, 4096), units=40))
     assert set(drained) == {7}, "the messages within a host; the eighth has its links to itself"
     assert len(drained) <= (2 + len(PAYLOADS)) * 2 * 7
 
@@ -82,8 +82,8 @@ def test_an_overlapping_step_is_replayed_on_one_worker_for_all(monkeypatch: pyte
     real = SimulatedTransport._start
     monkeypatch.setattr(SimulatedTransport, "_start", lambda self, *what: (started.append(1), real(self, *what))[1])
     mesh, units = (16, 64), 4
-    timing = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, FSDP()).simulate(step(mesh, units))
+    timing = simulator(Star(bandwidth=RATE, latency=LATENCY), mesh, FSDP()).simulate(step(mesh, units))
     assert 0 < len(started) <= units * (2 * 63 + 2 * 15)
     assert np.ptp(timing.finish) == 0.0
-    without = pricer(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(step(mesh, units))
+    without = simulator(Star(bandwidth=RATE, latency=LATENCY), mesh, NoOverlap()).simulate(step(mesh, units))
     assert timing.duration < without.duration

@@ -29,7 +29,7 @@ def test_the_case_takes_what_the_page_says(case: tuple[str, ...], exact: bool) -
     network, workers, operation, size, _, seconds = case
     topology = NETWORK.instantiate(parse_yaml(network, str(PAGE)))
     count = int(workers)
-    pricer = StepSimulator(
+    simulator = StepSimulator(
         topology.network(count),
         (1, count),
         collectives_named(topology.collectives),
@@ -37,4 +37,4 @@ def test_the_case_takes_what_the_page_says(case: tuple[str, ...], exact: bool) -
         exact=exact,
     )
     step = ((CollectiveOp(operation, "shards", "optimizer", "w", "fp32", int(size)),),)
-    assert pricer.simulate(step).duration == pytest.approx(float(seconds), rel=1e-12)
+    assert simulator.simulate(step).duration == pytest.approx(float(seconds), rel=1e-12)

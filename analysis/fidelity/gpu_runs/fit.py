@@ -80,7 +80,7 @@ def linearize(runs: pd.DataFrame) -> Iterator[LinearRun]:
             for op in wave:
                 if isinstance(op, ComputeOp) and op.operators is not None:
                     passes[replace(op, tensor="")] += count
-        model = scenario.compute._operator_model
+        model = scenario.compute.operator_model
         assert model is not None
         share = (slower - planned.step_seconds) / 0.1
         # Interleaved stages have a shorter bubble than the planned 1F1B schedule.

@@ -70,9 +70,9 @@ def predict(case: Measured) -> Prediction:
     """Simulate one step of a case."""
     chosen = scenario(case.method, case.members, network(case.rate, case.members))
     mesh, step = chosen.mesh.shape, recorded(case.method, case.members)
-    pricer = build_step_simulator(chosen)
-    timing = pricer.simulate(step)
-    sent = Ledger(mesh, pricer.plans).step_bytes(step) / case.members
+    simulator = build_step_simulator(chosen)
+    timing = simulator.simulate(step)
+    sent = Ledger(mesh, simulator.plans).step_bytes(step) / case.members
     return Prediction(
         case,
         timing.duration,

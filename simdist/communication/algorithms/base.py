@@ -27,7 +27,7 @@ from simdist.communication.algorithms.transfers import Round as Round
 from simdist.communication.algorithms.transfers import Rounds as Rounds
 from simdist.errors import InputError
 from simdist.registry import Registry
-from simdist.settings import Settings
+from simdist.settings import Settings, is_built_in
 
 #: The operations that every algorithm must implement.
 OPS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast")
@@ -160,7 +160,7 @@ def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, 
 
     Built-in algorithms are skipped because the test suite checks this invariant for them.
     """
-    if type(plan).__module__.startswith("simdist.") or members == 1:
+    if is_built_in(plan) or members == 1:
         return
     got = (
         f"network.collectives: got the plan {type(plan).__name__}, for {op} of {payload_bytes} bytes on {members} ranks"

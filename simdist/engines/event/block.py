@@ -1,7 +1,7 @@
 """The asynchronous workers of one process (a *block*), each a coroutine that is resumed in simulated-time order.
 
 Tensors stay in the block that created them. For each transfer the block returns a tensor-free record for the timing
-simulation and a *parcel*, an opaque reference to the encoded payload. The event loop later passes that reference to the
+simulation and an opaque reference to the encoded payload. The event loop later passes that reference to the
 receiving workers. In a single process the reference is the payload itself; between Ray actors it is the serialized
 payload or, if that is large, an object reference, so large tensors never pass through the driver.
 """
@@ -44,7 +44,7 @@ class MessageDelivery:
     """What a worker waiting in a receive is resumed with: the sender's index and a reference to the message."""
 
     source: int
-    parcel: Any
+    payload_ref: Any
 
 
 @dataclass(frozen=True)
@@ -53,14 +53,14 @@ class CollectiveDelivery:
 
     Attributes:
         turn: Number of earlier collectives on this axis.
-        parcels: Payload references, in rank order.
+        payload_refs: Payload references, in rank order.
         members: Worker indices, in rank order.
         step: The current step of the group's first rank.
     """
 
     axis: str
     turn: int
-    parcels: tuple[Any, ...]
+    payload_refs: tuple[Any, ...]
     members: tuple[int, ...]
     step: int
 
@@ -76,7 +76,7 @@ class WorkerOutput:
     Attributes:
         ops: Tensor-free records of the worker's next requests, or None if its program has finished. Empty if the
             worker waits for its gradients to be computed together with those of other workers.
-        parcels: A payload reference for each send or collective request, and None for other requests.
+        payload_refs: A payload reference for each send or collective request, and None for other requests.
         reports: Reports of the steps that the worker completed.
         observed: Diagnostic rows that the worker recorded.
         passed: The waves of computation that the worker issued first and did not wait for.
@@ -84,7 +84,7 @@ class WorkerOutput:
 
     worker: int
     ops: WaveOps | None
-    parcels: tuple[Any, ...] = ()
+    payload_refs: tuple[Any, ...] = ()
     reports: tuple[StepMetrics, ...] = ()
     observed: list[dict[str, Any]] = field(default_factory=list)
     passed: tuple[WaveOps, ...] = ()
@@ -113,7 +113,7 @@ class EventBlock:
         workers: Sequence[Worker],
         wiring: WireCodecs,
         wrap: PayloadWrapper = lambda payload: payload,
-        unwrap: PayloadWrapper = lambda parcel: parcel,
+        unwrap: PayloadWrapper = lambda payload_ref: payload_ref,
     ) -> None:
         self._wiring = wiring
         self._wrap = wrap
@@ -176,10 +176,10 @@ class EventBlock:
                 passed.append(_describe_local_wave(runner.wave))
                 runner.advance((None,) * len(runner.wave))
         submitted = [self._submit(runner, request) for request in runner.wave]
-        ops, parcels = zip(*submitted, strict=True) if submitted else (None if runner.ended else (), ())
+        ops, payload_refs = zip(*submitted, strict=True) if submitted else (None if runner.ended else (), ())
         rows = [{name: to_python_scalar(x) for name, x in row.items()} for row in runner.worker.observations]
         runner.worker.observations.clear()
-        return WorkerOutput(runner.index, ops, parcels, runner.take_reports(), rows, tuple(passed))
+        return WorkerOutput(runner.index, ops, payload_refs, runner.take_reports(), rows, tuple(passed))
 
     # -- payloads -----------------------------------------------------------------------------------------------------
 
@@ -199,13 +199,13 @@ class EventBlock:
 
     def _answer(self, worker: int, request: Request, delivery: Delivery) -> Any:
         if isinstance(delivery, MessageDelivery):
-            letter: EncodedMessage = self._unwrap(delivery.parcel)
+            letter: EncodedMessage = self._unwrap(delivery.payload_ref)
             return Message(delivery.source, letter.tag, decode_message(self._wiring, letter), letter.note)
         if isinstance(delivery, CollectiveDelivery):
             assert isinstance(request, COLLECTIVES)
             key = (delivery.axis, delivery.members[0], delivery.turn)
             if key not in self._collective_results:
-                members = [replace(request, tensor=self._unwrap(parcel)) for parcel in delivery.parcels]
+                members = [replace(request, tensor=self._unwrap(payload_ref)) for payload_ref in delivery.payload_refs]
                 # Key the codec noise by step where possible, to match the lockstep engines.
                 coder = self._wiring.coder(request, delivery.step if self._timeless else delivery.turn)
                 values = start_collective(members, delivery.members, coder, request.axis.size).answers({})
@@ -223,14 +223,18 @@ class EventBlock:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
-    def save(self, parcels: PayloadRefs) -> bytes:
+    def save(self, payload_refs: PayloadRefs) -> bytes:
         """Serialize this process's workers and the payloads that they have sent but that are still undelivered.
 
         Raises:
             ProgramError: If a state or a request result cannot be converted to plain data.
         """
         workers = [runner.save() for runner in self._runners.values()]
-        in_flight = {place: self._unwrap(parcel) for place, parcel in parcels.items() if place.worker in self._runners}
+        in_flight = {
+            place: self._unwrap(payload_ref)
+            for place, payload_ref in payload_refs.items()
+            if place.worker in self._runners
+        }
         return SavedEventBlock(workers, in_flight).to_bytes()
 
     def restore(self, blocks: Sequence[Archive], last: int | None = None, replay: bool = True) -> PayloadRefs:

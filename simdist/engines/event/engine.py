@@ -29,16 +29,16 @@ class EventEngine(BaseEngine):
         """
 
     @abstractmethod
-    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
+    def save(self, payload_refs: PayloadRefs) -> Iterator[SerializedBlock]:
         """Yield the serialized workers and their in-flight payloads, one process's workers at a time.
 
         Raises:
             ProgramError: If a state cannot be converted to plain data (see :mod:`simdist.program.state_serialization`).
         """
 
-    def write(self, parcels: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
+    def write(self, payload_refs: PayloadRefs, folder: Path) -> list[tuple[range, StoredBlock]]:
         """Store the states of :meth:`save` in ``folder``, and return where each range of workers is."""
-        return write_blocks(folder, self.save(parcels))
+        return write_blocks(folder, self.save(payload_refs))
 
     @abstractmethod
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
@@ -77,8 +77,8 @@ class LocalEventEngine(EventEngine):
     def resume(self, deliveries: Mapping[int, tuple[Delivery, ...] | None], timed: bool = True) -> list[WorkerOutput]:
         return self.block.resume(deliveries, timed)
 
-    def save(self, parcels: PayloadRefs) -> Iterator[SerializedBlock]:
-        yield SerializedBlock(self._all, self.block.save(parcels))
+    def save(self, payload_refs: PayloadRefs) -> Iterator[SerializedBlock]:
+        yield SerializedBlock(self._all, self.block.save(payload_refs))
 
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
         return self.block.restore([part.data for part in parts], last, replay)

@@ -48,14 +48,14 @@ class EventLoop:
     Args:
         engine: The engine that hosts the workers.
         transcript: The log of worker actions. Existing entries are replayed and new ones are appended.
-        parcels: References to the payloads in flight at the end of the log, keyed by the request that sent them.
+        payload_refs: References to the payloads in flight at the end of the log, keyed by the request that sent them.
         hold: Called with the simulated time after every clock advance. A run slowed to real time sleeps in this
             callback.
         timed: Whether the times on ``timeline`` matter. If not, computations are not submitted to it or reported.
 
     Attributes:
         awake: The workers that are ready to resume, with the results of their requests.
-        parcels: References to the payloads in flight, keyed by the request that sent them.
+        payload_refs: References to the payloads in flight, keyed by the request that sent them.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class EventLoop:
         timeline: EventClock,
         listener: EventListener,
         transcript: EventLog,
-        parcels: Mapping[OpPosition, Any] | None = None,
+        payload_refs: Mapping[OpPosition, Any] | None = None,
         hold: Callable[[float], None] | None = None,
         timed: bool = True,
     ) -> None:
@@ -72,7 +72,7 @@ class EventLoop:
         self._timeline = timeline
         self._listener = listener
         self._transcript = transcript
-        self._before = dict(parcels or {})
+        self._before = dict(payload_refs or {})
         self._hold = hold
         self._timed = timed
         self._batched: list[int] = []
@@ -80,7 +80,7 @@ class EventLoop:
         self._turns = [0] * workers
         self._steps = [1] * workers
         self._served: Counter[OpPosition] = Counter()
-        self.parcels: dict[OpPosition, Any] = {}
+        self.payload_refs: dict[OpPosition, Any] = {}
         self.awake: dict[int, tuple[OpResult, ...] | None] = dict.fromkeys(range(workers))
 
     @property
@@ -164,42 +164,42 @@ class EventLoop:
             self._turns[worker] += len(output.passed)
             turns[worker] = turn = WorkerTurn(output.reports, output.ops)
             self._transcript.add(worker, turn)
-            self._keep(worker, turn, output.parcels)
+            self._keep(worker, turn, output.payload_refs)
         self.awake = {}
         return turns
 
     # -- payloads -----------------------------------------------------------------------------------------------------
 
-    def _keep(self, worker: int, turn: WorkerTurn, parcels: Any) -> None:
+    def _keep(self, worker: int, turn: WorkerTurn, payload_refs: Any) -> None:
         """Store a worker's outgoing payloads until they are delivered."""
         for item, op in enumerate(turn.ops or ()):
             if isinstance(op, (CollectiveOp, SendOp)):
-                self.parcels[OpPosition(worker, self._turns[worker], item)] = parcels[item]
+                self.payload_refs[OpPosition(worker, self._turns[worker], item)] = payload_refs[item]
         self._turns[worker] += 1
 
     def _delivery(self, answer: OpResult) -> Any:
         from simdist.engines.event.block import CollectiveDelivery, MessageDelivery  # Imported lazily: it loads torch.
 
         if isinstance(answer, OpPosition):
-            return MessageDelivery(answer.worker, self.parcels[answer])
+            return MessageDelivery(answer.worker, self.payload_refs[answer])
         if answer is None or answer.kind != "collective":
             return float(self._timeline.now)
         assert isinstance(answer.op, CollectiveOp)
-        parcels = tuple(self.parcels[place] for place in answer.places)
-        return CollectiveDelivery(answer.op.axis, answer.turn, parcels, answer.members, answer.step)
+        payload_refs = tuple(self.payload_refs[place] for place in answer.places)
+        return CollectiveDelivery(answer.op.axis, answer.turn, payload_refs, answer.members, answer.step)
 
     def _release(self, answers: tuple[OpResult, ...] | None) -> None:
         """Drop payloads that have been delivered to their receiver, or to all ranks of their collective."""
         for answer in answers or ():
             if isinstance(answer, OpPosition):
-                del self.parcels[answer]
+                del self.payload_refs[answer]
             elif answer is not None and answer.kind == "collective":
                 first = answer.places[0]
                 self._served[first] += 1
                 if self._served[first] == len(answer.places):
                     del self._served[first]
                     for place in answer.places:
-                        del self.parcels[place]
+                        del self.payload_refs[place]
 
 
 def _by_worker(woken: list[Wakeup]) -> dict[int, tuple[OpResult, ...] | None]:

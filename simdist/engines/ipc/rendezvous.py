@@ -119,7 +119,7 @@ def interface_address() -> str | None:
     return socket.inet_ntoa(result[20:24])
 
 
-def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str]) -> None:
+def reject_shared_addresses(endpoints: Sequence[PeerEndpoint], nodes: Sequence[str]) -> None:
     """Reject endpoints on different nodes that share an address, since processes would connect to the wrong peer.
 
     Args:
@@ -131,7 +131,7 @@ def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str])
     >>> reject_shared_addresses([PeerEndpoint("127.0.0.1", 1), PeerEndpoint("127.0.0.1", 2)], ["10.0.0.1", "10.0.0.1"])
     """
     seen: dict[str, str] = {}
-    for endpoint, node in zip(doors, nodes, strict=True):
+    for endpoint, node in zip(endpoints, nodes, strict=True):
         if (other := seen.setdefault(endpoint.host, node)) != node:
             raise InputError(
                 f"{INTERFACE}: got an interface with the same address on two nodes, {endpoint.host} on {other} and on "
@@ -141,7 +141,7 @@ def reject_shared_addresses(doors: Sequence[PeerEndpoint], nodes: Sequence[str])
 
 
 def connect_peers(
-    listening: socket.socket, doors: Sequence[PeerEndpoint], me: int, secret: bytes
+    listening: socket.socket, endpoints: Sequence[PeerEndpoint], me: int, secret: bytes
 ) -> dict[int, socket.socket]:
     """Connect to every other process of the run and return the sockets by process index.
 
@@ -150,7 +150,7 @@ def connect_peers(
 
     Args:
         listening: This process's listening socket, from :func:`open_listener`.
-        doors: The endpoints of all processes.
+        endpoints: The endpoints of all processes.
         secret: The run's shared secret of SECRET_BYTES bytes. Connections that do not present it are dropped.
 
     Raises:
@@ -162,16 +162,16 @@ def connect_peers(
     connections = {}
     with ExitStack() as stack:  # Close all sockets on failure, so that peers do not keep waiting.
         stack.enter_context(listening)
-        for other, endpoint in enumerate(doors[:me]):
-            connections[other] = stack.enter_context(_connect(endpoint, doors[me].host, hello, deadline))
+        for other, endpoint in enumerate(endpoints[:me]):
+            connections[other] = stack.enter_context(_connect(endpoint, endpoints[me].host, hello, deadline))
         deadline += GRACE_SECONDS
-        while missing := [block for block in range(me + 1, len(doors)) if block not in connections]:
+        while missing := [block for block in range(me + 1, len(endpoints)) if block not in connections]:
             listening.settimeout(_seconds_left(deadline))
             try:
                 connection, _ = listening.accept()
             except TimeoutError:
                 raise PeerUnreachableError(
-                    _unreachable_message(doors[missing[0]].host, doors[me], "no connection arrived")
+                    _unreachable_message(endpoints[missing[0]].host, endpoints[me], "no connection arrived")
                 ) from None
             peer = _receive_hello(connection, secret, HELLO_SECONDS)
             if peer in missing and _send_hello(connection, hello):
@@ -184,7 +184,9 @@ def connect_peers(
                 time.sleep(REPORT_DELAY_SECONDS)
                 raise PeerUnreachableError(
                     _unreachable_message(
-                        doors[me].host, doors[other], "the connection was accepted by something other than the actor"
+                        endpoints[me].host,
+                        endpoints[other],
+                        "the connection was accepted by something other than the actor",
                     )
                 )
         stack.pop_all()
@@ -200,16 +202,16 @@ def _seconds_left(deadline: float) -> float:
     return max(0.01, deadline - time.monotonic())
 
 
-def _connect(door: PeerEndpoint, from_host: str, hello: bytes, deadline: float) -> socket.socket:
+def _connect(endpoint: PeerEndpoint, from_host: str, hello: bytes, deadline: float) -> socket.socket:
     try:
-        connection = socket.create_connection((door.host, door.port), timeout=_seconds_left(deadline))
+        connection = socket.create_connection((endpoint.host, endpoint.port), timeout=_seconds_left(deadline))
     except OSError as error:
         reason = (
             f"no answer within {RENDEZVOUS_TIMEOUT_SECONDS} s"
             if isinstance(error, TimeoutError)
             else str(error.strerror or error)
         )
-        raise PeerUnreachableError(_unreachable_message(from_host, door, reason)) from error
+        raise PeerUnreachableError(_unreachable_message(from_host, endpoint, reason)) from error
     _send_hello(connection, hello)  # A failure surfaces later as a missing acknowledgment.
     return connection
 
@@ -235,10 +237,10 @@ def _receive_hello(sock: socket.socket, secret: bytes, seconds: float) -> int | 
     return None
 
 
-def _unreachable_message(from_host: str, door: PeerEndpoint, why: str) -> str:
+def _unreachable_message(from_host: str, endpoint: PeerEndpoint, why: str) -> str:
     return (
-        f"got a blocked path between two nodes: {from_host} cannot open a TCP connection to {door.host}, port "
-        f"{door.port} ({why}). Expected nodes that reach each other: open the ports between them in the firewall "
+        f"got a blocked path between two nodes: {from_host} cannot open a TCP connection to {endpoint.host}, port "
+        f"{endpoint.port} ({why}). Expected nodes that reach each other: open the ports between them in the firewall "
         f"(engine.ports=20000-20099 selects a range), or, if a node has several networks, set {INTERFACE}=INTERFACE "
         "in the environment of its `ray start`"
     )

@@ -12,10 +12,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from simdist.errors import join_first
-from simdist.launcher.protocol import ScriptSpec
-from simdist.launcher.shapes.file_survey import list_mounts
-from simdist.launcher.shapes.overlay_changes import OverlayChanges
-from simdist.launcher.shapes.scratch import (
+from simdist.launcher.file_protection.file_survey import list_mounts
+from simdist.launcher.file_protection.overlay_changes import OverlayChanges
+from simdist.launcher.file_protection.scratch import (
     LOCK,
     PARTIAL_DOWNLOAD,
     Protection,
@@ -24,6 +23,7 @@ from simdist.launcher.shapes.scratch import (
     read_signature,
     unlock_folders,
 )
+from simdist.launcher.protocol import ScriptSpec
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir, remove_abandoned
 
 #: The most files that a note names.

@@ -1,4 +1,4 @@
-"""The import hook that puts stand-ins into packages of GPU kernels, and provides those that are not installed."""
+"""The import hook that patches modules as they load, and provides packages of GPU kernels that are not installed."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ from typing import Any
 class StandInFinder:
     """An entry of ``sys.meta_path``.
 
+    Args:
+        only_installed: Whether to leave modules alone that belong to no installed package, such as the script's own.
+
     Attributes:
         patches: By module name, a function that changes the installed module once it has been executed.
         contents: By module name, what a module has in place of its own attributes, even if it cannot be imported.
@@ -22,7 +25,8 @@ class StandInFinder:
         distributions: The metadata of provided packages, by which libraries decide whether to use them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, only_installed: bool = True) -> None:
+        self._only_installed = only_installed
         self.patches: dict[str, Callable[[Any], object]] = {}
         self.contents: dict[str, Mapping[str, Any]] = {}
         self.conditions: dict[str, Callable[[], bool]] = {}
@@ -33,7 +37,7 @@ class StandInFinder:
         if name not in self.patches and name not in self.contents:
             return None
         spec = PathFinder.find_spec(name, path)
-        if spec is not None and not is_installed(name.partition(".")[0]):  # the script's own module has this name
+        if spec is not None and self._only_installed and not is_installed(name.partition(".")[0]):
             return None
         if spec is None:
             if name not in self.contents or not self.conditions.get(name, lambda: True)():

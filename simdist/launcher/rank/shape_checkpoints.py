@@ -20,9 +20,10 @@ from weakref import WeakValueDictionary
 
 import torch
 
+from simdist.launcher.file_protection.file_guard import FileGuard
+from simdist.launcher.file_protection.native_writers import guard_native_writers
+from simdist.launcher.file_protection.scratch import NO_WEIGHTS, Scratch, is_stand_in
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.shapes.file_guard import FileGuard
-from simdist.launcher.shapes.native_writers import guard_native_writers
 from simdist.launcher.shapes.placeholders import (
     allocate_like,
     allocate_storage,
@@ -30,7 +31,6 @@ from simdist.launcher.shapes.placeholders import (
     get_value,
     is_weight,
 )
-from simdist.launcher.shapes.scratch import NO_WEIGHTS, Scratch, is_stand_in
 
 _DISTRIBUTED_NOTE = "torch.distributed.checkpoint saved and loaded nothing, and its own messages are not counted"
 

@@ -71,7 +71,7 @@ class FactorExchangeSettings(Settings):
         return type(self).exchange_factor is not FactorExchangeSettings.exchange_factor
 
     @property
-    def _encodes_factors(self) -> bool:
+    def encodes_factors(self) -> bool:
         return self.factor_codec is not None or self.has_own_exchange
 
     async def exchange_factor(self, stack: Stack, part: str, factor: Tensor, channel: Channel) -> tuple[Tensor, Tensor]:

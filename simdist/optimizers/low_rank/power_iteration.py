@@ -154,14 +154,14 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @property
     def averages_exactly(self) -> bool:
-        return not self._encodes_factors  # exact factors are linear in the gradient
+        return not self.encodes_factors  # exact factors are linear in the gradient
 
     @property
     def step_pattern(self) -> StepPattern:
         return StepPattern(self.average_buffers_every or 1, self.cqr_warmup if self.left_factor == "cqr" else 0)
 
     @property
-    def _tensor_form(self) -> TensorForm | None:
+    def tensor_form(self) -> TensorForm | None:
         return None if self._has_step_hooks() else tensor_parallel.select_form(self.plan().right)
 
     def _has_step_hooks(self, names: Sequence[str] = _STEP_HOOKS) -> bool:
@@ -419,7 +419,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return u, accumulated @ u, None, factor
         await record_compute(worker, "P", self.multiplies_in(accumulated), matmul)
         exchange = None
-        if compressed and self._encodes_factors:
+        if compressed and self.encodes_factors:
             exchange = FactorExchange(self, stack, worker, int(state.step), self.get_rank(state))
         u = await compute_left_factor(
             stack, accumulated, state, compressed, worker, self.left_factor, self.cqr_warmup, exchange

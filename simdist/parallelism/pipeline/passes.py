@@ -259,7 +259,7 @@ class StagePasses:
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if local else ():
                 await self.layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
-            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision._float8)
+            await compute_forward(worker, segment.scale(scales), self.job.computes_in, self.job.precision.float8)
             await tensor_parallel.exchange_activations(worker, self.job, segment)
 
     @uniform
@@ -274,6 +274,6 @@ class StagePasses:
                     segment.scale(scales),
                     self.job.computes_in,
                     self.job.activation_checkpointing,
-                    self.job.precision._float8,
+                    self.job.precision.float8,
                 )
                 await tensor_parallel.exchange_activation_grads(worker, self.job, segment)

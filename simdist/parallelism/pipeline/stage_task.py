@@ -74,8 +74,8 @@ class StageTask(Task):
         self.data_shards = whole.data_shards
         self.tensor_split = whole.tensor_split
         self.scale_costs = whole.scale_costs
-        self._expert_split = whole._expert_split
-        self._label_counter = whole._label_counter
+        self.expert_split = whole.expert_split
+        self.label_counter = whole.label_counter
 
     @property
     def is_last(self) -> bool:

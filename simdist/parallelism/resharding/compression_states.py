@@ -34,7 +34,7 @@ def reshard_compression_states(
     result: Grid = [[dict(states) for states in row] for row in initial]
     for key in initial[0][0]:
         axis, _, name = key.partition("/")
-        method = chosen._select(axis, name, pieces[name].role)
+        method = chosen.select_for_parameter(axis, name, pieces[name].role)
         assert method is not None
         if key not in saved[0][0]:
             note(f"compression.{axis} starts from its initial state for gradients that were not compressed before")

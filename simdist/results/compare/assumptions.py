@@ -146,7 +146,7 @@ def flatten_assumptions(run: Run) -> dict[str, Any]:
 def _flatten(run: Run, conditions: Mapping[str, Any]) -> dict[str, Any]:
     settings = flatten_config(conditions)
     # Only one of these two applies. A recording without operators is timed by its MFU under any software.
-    by_operator = read_speed_settings(conditions["compute"])._operator_model and run.lists_operators
+    by_operator = read_speed_settings(conditions["compute"]).operator_model and run.lists_operators
     settings.pop("compute.mfu" if by_operator else "compute.software", None)
     return {key: value for key, value in settings.items() if key not in _NEUTRAL_KEYS and value not in (None, [])}
 

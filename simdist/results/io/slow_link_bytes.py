@@ -62,14 +62,14 @@ def _recover(folder: Path, scenario: Mapping[str, Any], steps: int, repetition: 
     section = scenario.get("overlap") or {"policy": "none"}
     overlap = overlaps.get(section["policy"]).model_validate(section)
     compute = ComputeModel(1.0, (1.0,) * mesh.workers)
-    pricer = StepSimulator(network, shape, collectives_named(topology.collectives), compute, overlap)
-    ledger, traffic = Ledger(mesh, pricer.plans), LinkTraffic(topology, network, shape)
+    simulator = StepSimulator(network, shape, collectives_named(topology.collectives), compute, overlap)
+    ledger, traffic = Ledger(mesh, simulator.plans), LinkTraffic(topology, network, shape)
     if not traffic.has_links:
         return None
     if isinstance(recording, ProgramFile):
         entries = _list_step_entries(recording, ledger)
     else:
-        entries = _list_worker_entries(recording, ledger, pricer.planner)
+        entries = _list_worker_entries(recording, ledger, simulator.planner)
     slow, sent = np.zeros(steps - repetition.added_steps), Counter[str]()
     for step, entry in entries:
         if step <= len(slow):

@@ -82,7 +82,7 @@ class EventRecord:
     def start(self, checkpoint: Checkpoint | None, saver: RunCheckpointer) -> None:
         scenario = self.session.scenario
         engine = self.engine
-        parcels = None
+        payload_refs = None
         now = 0.0
         extends = False
         if checkpoint is not None:
@@ -93,7 +93,7 @@ class EventRecord:
             extends = steps < scenario.steps and is_finished_at(self.program, steps)
             if extends:
                 reopen_log(self.program)
-            parcels = engine.restore(parts, replay=not extends)
+            payload_refs = engine.restore(parts, replay=not extends)
             now = checkpoint.clock["now"]
             # Only a callback can stop the run, by which time newer checkpoints may have replaced these files.
             if self.session.hooks.on_step is not None:
@@ -103,10 +103,10 @@ class EventRecord:
         if isinstance(self.accounting, StepAccounting):
             free = build_instant_timeline(*scenario.mesh.shape.sizes)
             listener = DiagnosticsListener(self.accounting)
-            self._value_loop = EventLoop(engine, free, listener, self.program, parcels, timed=False)
+            self._value_loop = EventLoop(engine, free, listener, self.program, payload_refs, timed=False)
             self._timing_loop = StepReplay(self._timeline, self.accounting, self.program, hold)
         else:
-            self._value_loop = EventLoop(engine, self._timeline, self.accounting, self.program, parcels, hold)
+            self._value_loop = EventLoop(engine, self._timeline, self.accounting, self.program, payload_refs, hold)
         if checkpoint is not None:
             self._restore(checkpoint, extends)
             if not extends:  # otherwise the new steps' transfers may delay those of the old ones
@@ -126,10 +126,10 @@ class EventRecord:
         return False  # a failure interrupts a turn of the loop
 
     def save_states(self) -> Iterator[SerializedBlock]:
-        return self.engine.save(self._value_loop.parcels)
+        return self.engine.save(self._value_loop.payload_refs)
 
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        return self.engine.write(self._value_loop.parcels, folder)
+        return self.engine.write(self._value_loop.payload_refs, folder)
 
     def finish(self) -> dict[str, Any]:
         return self.accounting.finish(self.session.trace)
@@ -243,9 +243,9 @@ def run_to_boundary(engine: EventEngine, mesh: MeshShape, snapshot: Snapshot, la
         DeadlockError: if a worker needs a message from a later step.
     """
     with engine:
-        parcels = engine.restore(snapshot.parts, last, snapshot.replay)
+        payload_refs = engine.restore(snapshot.parts, last, snapshot.replay)
         clock = build_instant_timeline(*mesh.sizes)
-        EventLoop(engine, clock, DiagnosticsListener(None), snapshot.copy_log(), parcels, timed=False).run()
+        EventLoop(engine, clock, DiagnosticsListener(None), snapshot.copy_log(), payload_refs, timed=False).run()
         return engine.parameters()
 
 

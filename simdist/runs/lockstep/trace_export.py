@@ -22,10 +22,10 @@ class StepTracer:
     therefore simulated again in that way, unless its timing is identical to that of the previous step.
     """
 
-    def __init__(self, trace: PerfettoTrace, pricer: StepSimulator) -> None:
+    def __init__(self, trace: PerfettoTrace, simulator: StepSimulator) -> None:
         self._trace = trace
-        self._pricer = pricer
-        self._lag = (0.0,) * pricer.network.workers
+        self._simulator = simulator
+        self._lag = (0.0,) * simulator.network.workers
         self._last: tuple[StepTiming, LinkUtilization] | None = None
 
     def add(self, step: int, ops: StepOps, times: StepTimes) -> None:
@@ -44,15 +44,15 @@ class StepTracer:
             self._last = (times.timing, self._link_utilization(ops, step, times.start))
         self._lag = times.timing.lag_after
         use = self._last[1]
-        self._trace.add_link_use(self._pricer.network.links, use._replace(seconds=times.start + use.seconds))
+        self._trace.add_link_use(self._simulator.network.links, use._replace(seconds=times.start + use.seconds))
 
     def _is_small(self, ops: StepOps) -> bool:
-        if self._pricer.network.workers > MAX_TRACE_WORKERS:
+        if self._simulator.network.workers > MAX_TRACE_WORKERS:
             return False
         collectives = [op for wave in ops for op in wave if isinstance(op, CollectiveOp)]
         count = 0
-        for op, plans in zip(collectives, self._pricer.plans(ops), strict=True):
-            members = self._pricer.network.workers // len(plans)
+        for op, plans in zip(collectives, self._simulator.plans(ops), strict=True):
+            members = self._simulator.network.workers // len(plans)
             for plan in plans:
                 rounds = build_timed_rounds(plan, op.op, op.payload_bytes, members, op.root)
                 count += sum(len(transfers) * repeat for transfers, repeat in rounds)
@@ -60,13 +60,13 @@ class StepTracer:
 
     def _link_utilization(self, ops: StepOps, step: int, start: float) -> LinkUtilization:
         """Return the link utilization during a step, with times in seconds from the start of the step."""
-        samples: dict[float, Floats] = {0.0: np.zeros(len(self._pricer.network.links))}
+        samples: dict[float, Floats] = {0.0: np.zeros(len(self._simulator.network.links))}
 
         def watch(time: float, used: Floats) -> None:
             samples[time] = used  # the last update at a given time wins
 
-        self._pricer.replay_link_usage(ops, watch, self._lag, step, start)
-        sharing = self._pricer.network.sharing
+        self._simulator.replay_link_usage(ops, watch, self._lag, step, start)
+        sharing = self._simulator.network.sharing
         # Sample slightly later, because rounding can place a time just before a capacity change.
         capacities = np.array([sharing.capacities_at((start + time) * (1 + 1e-12)) for time in samples])
         used = np.array(list(samples.values()))

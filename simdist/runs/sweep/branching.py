@@ -25,6 +25,7 @@ from simdist.runs.observers import SweepObserver
 from simdist.runs.sweep.runner import Launcher, Point
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
+from simdist.settings import declares
 
 
 def find_branching_obstacle(scenario: Scenario) -> str:
@@ -33,8 +34,8 @@ def find_branching_obstacle(scenario: Scenario) -> str:
     if not (scenario.lockstep and scenario.lockstep_by_default):
         return "the workers are not in lockstep, so they share no step at which to branch"
     # tests/studies/test_budgets.py checks every built-in schedule.
-    if not type(scenario.schedule).__module__.startswith("simdist.schedules."):
-        return "a custom schedule may depend on the total number of steps"
+    if not declares(scenario.schedule, "ignores_total_steps"):
+        return "a custom schedule may depend on the total number of steps, unless it sets ignores_total_steps"
     if rates.shape in ("linear", "cosine") and rates.decay_fraction in (None, 1):
         return "the learning rate decays over the whole run; set lr_schedule.decay_fraction=0.2 to share steps"
     return ""

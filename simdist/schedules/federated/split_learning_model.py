@@ -39,7 +39,7 @@ class Side(Task):
         self.samples_per_step, self.skips = self.whole.samples_per_step, self.whole.skips
         self.examples, self.data_shards = self.whole.examples, self.whole.data_shards
         self.scale_costs = self.whole.scale_costs
-        self._label_counter = self.whole._label_counter if stages[-1].is_last else None
+        self.label_counter = self.whole.label_counter if stages[-1].is_last else None
 
     def initial(self) -> dict[str, Tensor]:
         initial = self.whole.initial()

@@ -153,7 +153,7 @@ class SidePasses:
                 await self._layout.regather(unit, local, worker.labelled("param_gather", unit.name, "params"))
             if backward:
                 await compute_backward(
-                    worker, segment, job.computes_in, job.activation_checkpointing, job.precision._float8
+                    worker, segment, job.computes_in, job.activation_checkpointing, job.precision.float8
                 )
             else:
-                await compute_forward(worker, segment, job.computes_in, job.precision._float8)
+                await compute_forward(worker, segment, job.computes_in, job.precision.float8)

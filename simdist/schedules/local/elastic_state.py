@@ -64,7 +64,7 @@ def regroup_compression(outer: Outer, group: Worker, state: OuterLoopState) -> O
     memories = outer.reduction.init(group, outer.layout.unstack(state.anchor))
     pieces = outer.layout.pieces
     for key, old in state.memories.items():
-        method = outer.reduction._method("replicas", pieces[key.partition("/")[2]])
+        method = outer.reduction.get_compressor("replicas", pieces[key.partition("/")[2]])
         if not method.tracks_group_mean:
             residuals = {name: getattr(old, name) for name in method.residuals}
             memories[key] = memories[key]._replace(**get_counters(old), **residuals)

@@ -227,7 +227,7 @@ class CodedProgram(ServerProgram):
         segments = []
         for scales in batches:
             segments += [
-                partial(compute_forward, worker, one.scale(scales), job.computes_in, job.precision._float8)
+                partial(compute_forward, worker, one.scale(scales), job.computes_in, job.precision.float8)
                 for one in passes.forward
             ]
             segments += [
@@ -237,7 +237,7 @@ class CodedProgram(ServerProgram):
                     one.scale(scales),
                     job.computes_in,
                     job.activation_checkpointing,
-                    job.precision._float8,
+                    job.precision.float8,
                 )
                 for one in passes.backward
                 if one.runs

@@ -266,7 +266,7 @@ class ComputeSettings(Settings):
         )
 
     @property
-    def _operator_model(self) -> OperatorModel | None:
+    def operator_model(self) -> OperatorModel | None:
         """The model of the passes, or None if they run at ``mfu``."""
         bandwidth = self.memory_bytes_per_second
         # A saved scenario lists both keys, and the user may have edited only ``mfu``.
@@ -275,13 +275,13 @@ class ComputeSettings(Settings):
         return OperatorModel(self.sheet, select_software(self.software, self.sheet.kernels), bandwidth, self.tf32)
 
     @property
-    def _typical_rate(self) -> float:
+    def typical_rate(self) -> float:
         """FLOP/s of the passes of a large model."""
-        model = self._operator_model
+        model = self.operator_model
         return self.flops_per_second if model is None else model.estimate_typical_rate()
 
     @property
-    def _fuses_loss(self) -> bool:
+    def fuses_loss(self) -> bool:
         return self.software is not None and SOFTWARE[self.software].fuses_loss and self.sheet.kernels is not None
 
     @property
@@ -302,7 +302,7 @@ class ComputeSettings(Settings):
         # Peak rates count a fused multiply-add as two operations, but elementwise work rarely fuses.
         elementwise = float32_peak * self.mfu if self.device == CUSTOM else float32_peak / 2
         solves = products * (1.0 if self.device == CUSTOM else SOLVE_EFFICIENCY)
-        is_fitted = self.products is None and self._operator_model is not None
+        is_fitted = self.products is None and self.operator_model is not None
         for dtype in MATMUL_DTYPES:
             peak = sheet.peak("tf32" if self.tf32 and dtype == "float32" else dtype)
             rates["training", dtype] = peak * self.mfu

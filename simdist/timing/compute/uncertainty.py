@@ -48,7 +48,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
     if compute.groups:
         ranges = [find_compute_range(compute.resolve_group(group)) for group in compute.groups]
         return ComputeRange(min(one.low for one in ranges), max(one.high for one in ranges))
-    if compute.profile is not None or compute._operator_model is None:
+    if compute.profile is not None or compute.operator_model is None:
         return GIVEN_MFU
     unmeasured = BY_SOFTWARE[str(compute.software)]
     if compute.scale is None:
@@ -59,7 +59,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
 def is_estimated(compute: ComputeSettings) -> bool:
     """Return whether the time of the passes rests on no figure from the user."""
     devices_used = map(compute.resolve_group, compute.groups) if compute.groups else [compute]
-    return compute.profile is None and compute.scale is None and any(one._operator_model for one in devices_used)
+    return compute.profile is None and compute.scale is None and any(one.operator_model for one in devices_used)
 
 
 def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:

@@ -116,7 +116,7 @@ class MeshGroups:
     def __init__(self, mesh: tuple[int, ...]) -> None:
         self._mesh = MeshShape(*mesh)
         # The symmetry search of a lockstep step covers the axes that are present from the start.
-        more_axes = self._mesh._split_axes
+        more_axes = self._mesh.split_axes
         self.by_axis = LazyAxisTable(self._mesh.list_groups, more_axes)
         #: The groups of each axis as an array of shape [groups, members].
         self.index = LazyAxisTable(self._stack_groups, more_axes)

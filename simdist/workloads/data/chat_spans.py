@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from simdist.workloads.data.chat_markers import MARKER, MarkedChat
@@ -29,7 +28,7 @@ class Span(NamedTuple):
 
 
 class LabeledText(NamedTuple):
-    """A rendered conversation, its responses in order, and its defects as predicates of "records"."""
+    """A rendered conversation, its responses in order, and warnings that complete the sentence "3 records ..."."""
 
     text: str
     spans: list[Span]
@@ -116,16 +115,27 @@ def _derive_turn(template: ChatTemplate, chat: MarkedChat, tools: Any, history: 
     apart = content if content and following and following[0] < content[0].start else []
     if apart:
         message = message | {"content": ""}
-    for is_whole in (False, True):
-        with suppress(Exception):  # a template may raise anything about missing messages
-            before = chat.messages[:turn] if is_whole else history
-            return [_derive_span(template, chat, tools, before, message, turn), *apart]
+    for before in (history, chat.messages[:turn]):
+        if texts := _render_turn(template, tools, before, message):
+            return [_derive_span(template, chat, *texts, turn), *apart]
     return content  # such as a greeting, if the template requires a question
 
 
-def _derive_span(
-    template: ChatTemplate, chat: MarkedChat, tools: Any, history: list[Message], message: Message, turn: int
-) -> Span:
+def _render_turn(
+    template: ChatTemplate, tools: Any, history: list[Message], message: Message
+) -> tuple[str, str] | None:
+    """Return the text up to a response and the text with it, or None if the template rejects so few messages."""
+    has_prompt = bool(history) and template.has_prompt
+    before = history if has_prompt else [*history, {"role": "assistant", "content": PROBE_TEXT}]
+    try:
+        prompt = template.render(before, tools, prompts=has_prompt)
+        answered = template.render([*history, message], tools)
+    except Exception:  # a template may raise anything
+        return None
+    return prompt if has_prompt else prompt.rpartition(PROBE_TEXT)[0], answered
+
+
+def _derive_span(template: ChatTemplate, chat: MarkedChat, prompt: str, answered: str, turn: int) -> Span:
     def align(text: str) -> int:
         """Return the offset up to which the conversation agrees with the end of ``text``."""
         shared = [marker for marker in MARKER.findall(text) if marker in chat.offsets]
@@ -133,13 +143,8 @@ def _derive_span(
         offset = chat.offsets.get(last, 0)
         return offset + template.count_common(text[text.index(last) :], chat.text, offset)
 
-    if history and template.has_prompt:
-        prompt = template.render(history, tools, prompts=True)
-    else:
-        answer = {"role": "assistant", "content": PROBE_TEXT}
-        prompt = template.render([*history, answer], tools).rpartition(PROBE_TEXT)[0]
     start = align(prompt)
-    end = max(start, align(template.render([*history, message], tools)))
+    end = max(start, align(answered))
     if not template.has_prompt:  # it may always end with the header of a further response
         tags = list(template.tag.finditer(chat.text, max([start, *chat.by_turn[turn]]), end))
         end = next((tag.end() for tag in tags[:-1] if tag[0] in template.stops), end)

@@ -28,8 +28,8 @@ from simdist.workloads.module_adapter.param_roles import infer_roles, unfreeze_p
 from simdist.workloads.module_adapter.stage_probe import probe_stages
 from simdist.workloads.module_adapter.throughput_unit import infer_throughput_unit
 from simdist.workloads.stages import Stage, StagePass
-from simdist.workloads.user_objects.loan import Loan, open_loan
 from simdist.workloads.user_objects.meta_leftovers import discard_meta_leftovers
+from simdist.workloads.user_objects.module_isolation import Loan, open_loan
 from simdist.workloads.workload import Footprint, Task, Workload
 
 _TRAIN_HINT = "to train it, use simdist.workloads.ModuleWorkload with a loss and a dataset"

@@ -48,7 +48,7 @@ from simdist.workloads.module_adapter.tied_embeddings import find_tied_embedding
 from simdist.workloads.partition import Partition
 from simdist.workloads.rng import RngUsage, generator_checksum, seed_global_rngs
 from simdist.workloads.stages import Stage
-from simdist.workloads.user_objects.loan import Loan
+from simdist.workloads.user_objects.module_isolation import Loan
 from simdist.workloads.workload import Footprint, Scores, Task
 
 
@@ -93,7 +93,7 @@ class ModuleTask(Task):
         self.validation: Sequence[Any] = list(enumerate((validation_data or data).validation))
         self.audited = settings.joins
         self.joins = settings.joins
-        self._data, self._validation_data, self._borrowed, self._seed = data, validation_data, module, seed
+        self.batches, self._validation_data, self._borrowed, self._seed = data, validation_data, module, seed
         self._layout = ParamLayout(module, settings.split)
         self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
         self._find_target = find_target or self._loss_caller.find_target
@@ -102,7 +102,7 @@ class ModuleTask(Task):
             StateSnapshot(*self.state_roots).move_external_modules(module, self._dtype, self._device)
         shifts = find_target is None and settings.loss is None and shifts_labels(module)
         self._labels = LabelCounter(self._find_target, self._loss_caller.function, self._device, shifts)
-        self._label_counter = self._labels if weighs_labels else None
+        self.label_counter = self._labels if weighs_labels else None
         self._modes = training_modes(module)
         self._training = True
         self._loader = ModuleStateLoader(module, self._layout)
@@ -165,8 +165,8 @@ class ModuleTask(Task):
     def data_hash(self) -> str:  # type: ignore[override] # read-only and lazy here
         """SHA-256 of the data. Lazy, because hashing reads every example and remote workers never need it."""
         if self._validation_data is None:
-            return self._data.sha256()
-        return hashlib.sha256(f"{self._data.sha256()} {self._validation_data.sha256()}".encode()).hexdigest()
+            return self.batches.sha256()
+        return hashlib.sha256(f"{self.batches.sha256()} {self._validation_data.sha256()}".encode()).hexdigest()
 
     @property
     def counted(self) -> tuple[int, str]:
@@ -217,10 +217,10 @@ class ModuleTask(Task):
 
     def batch(self, slot: int, step: int) -> Any:
         self._loan.activate()  # a dataset may call the module
-        return self._data.batch(slot, step)
+        return self.batches.batch(slot, step)
 
     def split_data(self, partition: Partition, count: int) -> DataShards:
-        return self._data.split_data(partition, count, self._loss_caller.target)
+        return self.batches.split_data(partition, count, self._loss_caller.target)
 
     @contextmanager
     def around(self, draw: RngKey, *, watched: bool = False) -> Iterator[RngUsage]:

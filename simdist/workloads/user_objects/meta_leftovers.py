@@ -13,7 +13,7 @@ from torch import Tensor
 from simdist.files.sibling_imports import USER_MODULE_PREFIX
 from simdist.workloads.callables import resolve_callable
 from simdist.workloads.module_adapter.hidden_state import is_opaque
-from simdist.workloads.user_objects.loan import return_objects
+from simdist.workloads.user_objects.module_isolation import return_objects
 from simdist.workloads.user_objects.object_graph import CACHED_FUNCTION, ObjectGraph
 from simdist.workloads.user_objects.object_state import ObjectState
 

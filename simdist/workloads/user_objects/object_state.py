@@ -78,7 +78,7 @@ def undo_changes(code: Any, undo: ExitStack) -> Iterator[None]:
 
 
 def _list_references(objects: list[Any]) -> dict[tuple[int, int], Any]:
-    """Return what each object refers to, by the IDs of both. The values keep the IDs from being reused."""
+    """Return each object's children, keyed by ``(id(parent), id(child))``. Holding them prevents reuse of the IDs."""
     return {(id(x), id(child)): child for x in objects for _, child in iter_children(x)}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from simdist.workloads.rng import preserve_global_rngs
-from simdist.workloads.user_objects.loan import return_objects
+from simdist.workloads.user_objects.module_isolation import return_objects
 from simdist.workloads.user_objects.object_graph import ObjectGraph
 from simdist.workloads.user_objects.object_state import Backup, select_state, undo_changes
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from simdist.errors import InputError
 from simdist.workloads.callables import import_and_seed, resolve_callable
 from simdist.workloads.rng import checksum
-from simdist.workloads.user_objects.loan import open_loan, return_objects
+from simdist.workloads.user_objects.module_isolation import open_loan, return_objects
 from simdist.workloads.user_objects.object_graph import ObjectGraph, has_type
 from simdist.workloads.user_objects.object_state import is_dense
 

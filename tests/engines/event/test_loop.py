@@ -77,7 +77,7 @@ class Played(ArrivalAccounting):
         super().__init__(ledger, timeline, chosen.workers, lambda sent, row: None)
         self.events: list[Event] = []
         self.heard: list[Noted] = []
-        self.parcels = 0
+        self.payload_refs = 0
 
     def on_completed(self, event: Event, step: int) -> None:
         self.events.append(event)
@@ -109,7 +109,7 @@ def play(chosen: Scenario, hold: Callable[[float], None] | None = None) -> Playe
     with build_event_engine(chosen, build_job(chosen, build_task(chosen))) as engine:
         loop = EventLoop(engine, timeline, found, EventLog(chosen.workers), hold=hold)
         loop.run()
-    found.parcels = len(loop.parcels)
+    found.payload_refs = len(loop.payload_refs)
     return found
 
 
@@ -137,7 +137,7 @@ def test_a_token_ring(workers: int, bandwidth: float) -> None:
     assert columns["sent_bytes_per_worker"] == [1000.0] * rows
     for name, value in {"op": "send", "purpose": "pass", "tensor": "token", "plan": "direct", "codec": "fp32"}.items():
         assert columns[name] == [value] * rows, name
-    assert found.parcels == 0
+    assert found.payload_refs == 0
 
 
 def test_messages_of_one_tag_keep_their_order() -> None:
@@ -145,7 +145,7 @@ def test_messages_of_one_tag_keep_their_order() -> None:
     assert found.rows(1) == [{"notes": ["other", "long", "short"]}]
     # 40 + 40 + 4000 bytes share one link: the last one leaves after 4080 us
     assert found.times(1) == close(2 * MS + 4080e-6)
-    assert found.parcels == 0
+    assert found.payload_refs == 0
 
 
 def test_anybody_means_the_earliest_and_of_equals_the_lowest() -> None:
@@ -210,7 +210,7 @@ def test_collectives_meet_whoever_comes_when() -> None:
         "all_to_all": 3 * 96,
         "broadcast": 5 * 96,
     }
-    assert found.parcels == 0
+    assert found.payload_refs == 0
 
 
 def test_measurements_are_free_but_meet() -> None:
@@ -305,7 +305,7 @@ def test_actors_change_nothing(actors: int) -> None:
         assert there.events == here.events
         assert there.clocks == here.clocks
         assert there.ledger.sha256() == here.ledger.sha256()
-        assert there.parcels == here.parcels == 0
+        assert there.payload_refs == here.payload_refs == 0
 
 
 @pytest.mark.slow
@@ -333,7 +333,7 @@ def test_blocks_keep_no_collective_that_all_their_workers_have() -> None:
         EventBlock(script, [inline_worker(MeshShape(3, 1), worker, 0) for worker in mine], wiring) for mine in members
     ]
     asked = [one for block, mine in zip(blocks, members, strict=True) for one in block.resume(dict.fromkeys(mine))]
-    answer = (CollectiveDelivery("workers", 0, tuple(one.parcels[0] for one in asked), (0, 1, 2), 1),)
+    answer = (CollectiveDelivery("workers", 0, tuple(one.payload_refs[0] for one in asked), (0, 1, 2), 1),)
     for block, mine in zip(blocks, members, strict=True):
         ended = block.resume(dict.fromkeys(mine, answer))
         assert [one.observed for one in ended] == [[{"got": [3.0, 3.0]}]] * len(mine)

@@ -49,8 +49,8 @@ def at_once(count: int, act: Callable[[int], T]) -> list[T]:
 def exchanges(count: int) -> Iterator[list[SocketExchange]]:
     """Yield so many blocks that have met."""
     secret, open_ones = os.urandom(SECRET_BYTES), [open_listener(HERE) for _ in range(count)]
-    doors = [door for _, door in open_ones]
-    found = at_once(count, lambda me: connect_peers(open_ones[me][0], doors, me, secret))
+    endpoints = [endpoint for _, endpoint in open_ones]
+    found = at_once(count, lambda me: connect_peers(open_ones[me][0], endpoints, me, secret))
     with ExitStack() as held:
         for connections in found:
             for connection in connections.values():
@@ -125,10 +125,10 @@ def test_a_block_that_is_gone_is_named() -> None:
 
 
 def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A firewall that drops is like a door whose queue is full: Linux does not answer there."""
+    """A firewall that drops is like a endpoint whose queue is full: Linux does not answer there."""
     monkeypatch.setattr(rendezvous, "RENDEZVOUS_TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(rendezvous, "GRACE_SECONDS", 0.2)
-    mine, door = open_listener("127.0.0.2")
+    mine, endpoint = open_listener("127.0.0.2")
     with socket.socket() as full, ExitStack() as callers:
         full.bind((HERE, 0))
         full.listen(0)
@@ -138,7 +138,7 @@ def test_a_path_that_is_closed_is_named_with_both_addresses_and_what_to_do(monke
             caller.connect_ex(full.getsockname())
         port = full.getsockname()[1]
         with pytest.raises(PeerUnreachableError) as caught:
-            connect_peers(mine, [PeerEndpoint(HERE, port), door], 1, bytes(SECRET_BYTES))
+            connect_peers(mine, [PeerEndpoint(HERE, port), endpoint], 1, bytes(SECRET_BYTES))
     said = str(caught.value)
     assert re.search(rf"127\.0\.0\.2 .*127\.0\.0\.1, port {port} .*no answer.* 0\.3 s", said)
     assert "engine.ports=" in said
@@ -166,26 +166,26 @@ def test_strangers_are_not_taken_for_blocks(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_who_takes_every_call_is_no_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A proxy of a service mesh, say; and this block's own door, where two nodes have one address."""
+    """A proxy of a service mesh, say; and this block's own endpoint, where two nodes have one address."""
     monkeypatch.setattr(rendezvous, "REPORT_DELAY_SECONDS", 0)
     refused = r"127\.0\.0\.1, port \d+ .*something other"
     with socket.create_server((HERE, 0)) as proxy:
-        mine, door = open_listener(HERE)
+        mine, endpoint = open_listener(HERE)
         with ThreadPoolExecutor(1) as pool:
             closing = pool.submit(lambda: proxy.accept()[0].close())
             with pytest.raises(PeerUnreachableError, match=refused):
-                connect_peers(mine, [PeerEndpoint(HERE, proxy.getsockname()[1]), door], 1, bytes(SECRET_BYTES))
+                connect_peers(mine, [PeerEndpoint(HERE, proxy.getsockname()[1]), endpoint], 1, bytes(SECRET_BYTES))
             closing.result(timeout=100)
-    mine, door = open_listener(HERE)
+    mine, endpoint = open_listener(HERE)
     with pytest.raises(PeerUnreachableError, match=refused):
-        connect_peers(mine, [door, door], 1, bytes(SECRET_BYTES))
+        connect_peers(mine, [endpoint, endpoint], 1, bytes(SECRET_BYTES))
 
 
 def test_one_address_on_two_machines_is_refused() -> None:
-    doors = [PeerEndpoint(HERE, 1), PeerEndpoint(HERE, 2)]
-    reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.1"])  # two nodes of Ray on one machine
+    endpoints = [PeerEndpoint(HERE, 1), PeerEndpoint(HERE, 2)]
+    reject_shared_addresses(endpoints, ["10.0.0.1", "10.0.0.1"])  # two nodes of Ray on one machine
     with pytest.raises(InputError, match=r"same address.*127\.0\.0\.1 .*10\.0\.0\.1 .*10\.0\.0\.2"):
-        reject_shared_addresses(doors, ["10.0.0.1", "10.0.0.2"])
+        reject_shared_addresses(endpoints, ["10.0.0.1", "10.0.0.2"])
 
 
 def test_a_connection_that_broke_at_once_is_told_of_by_the_block_behind_it() -> None:
@@ -197,7 +197,7 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
     """As all blocks have met before any makes its own."""
     mesh, blocks = MeshShape(2, 1), [range(1), range(1, 2)]
     actors = [BlockActor(me, blocks, mesh, 1, StackingMode()) for me in range(2)]
-    doors = [actor.open_door(None, loopback=True) for actor in actors]
+    endpoints = [actor.open_door(None, loopback=True) for actor in actors]
 
     def start(me: int) -> object:
         def make() -> Asked:
@@ -205,7 +205,7 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
             return Asked(lambda worker: None)
 
         wiring = wired("fp32")
-        return actors[me].start(make, lambda: wiring, 0, None, doors, bytes(SECRET_BYTES))  # type: ignore[arg-type]  # no Failure
+        return actors[me].start(make, lambda: wiring, 0, None, endpoints, bytes(SECRET_BYTES))  # type: ignore[arg-type]  # no Failure
 
     assert at_once(2, start) == [None, None]
     for actor in actors:
@@ -215,14 +215,14 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
 
 
 def test_doors_are_in_the_range_that_was_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    listening, door = open_listener(HERE)
+    listening, endpoint = open_listener(HERE)
     with listening:
-        wanted = f"{door.port}-{door.port}"
+        wanted = f"{endpoint.port}-{endpoint.port}"
         with pytest.raises(InputError, match=rf"engine\.ports: .*'{wanted}'.*free.*127\.0\.0\.1"):
             open_listener(HERE, wanted)
     listening, again = open_listener(HERE, wanted)
     listening.close()
-    assert again == door
+    assert again == endpoint
     unavailable = OSError(errno.EADDRNOTAVAIL, "mocked bind failure")
     monkeypatch.setattr(socket, "create_server", Mock(side_effect=unavailable))
     with pytest.raises(InputError, match=r"127\.0\.0\.1 .*mocked bind failure.*GLOO_SOCKET_IFNAME="):

@@ -14,8 +14,8 @@ import tempfile
 from pathlib import Path
 
 from simdist.launcher.protocol import ScriptSpec
-from simdist.launcher.shapes import namespaces
-from simdist.launcher.shapes.overlays import protect_files
+from simdist.launcher.file_protection import namespaces
+from simdist.launcher.file_protection.overlays import protect_files
 from simdist.launcher.driver.files import guard_files
 
 USER, OTHER_GROUP, SET_DUMPABLE = 54321, 54322, 4

@@ -177,5 +177,5 @@ def test_empty_collective_is_simulated_when_groups_share_links() -> None:
     step = tuple((CollectiveOp("reduce_scatter", "replicas", "optimizer", "w", "fp32", size),) for size in (10**5, 0))
     gather = ((CollectiveOp("all_gather", "replicas", "optimizer", "w", "fp32", 10**5),),)
     compute = ComputeModel(1.0, (1.0,) * 16)
-    pricer = StepSimulator(network, (2, 8), collectives_named("gloo"), compute)
-    assert pricer.simulate(gather + step).duration > 0
+    simulator = StepSimulator(network, (2, 8), collectives_named("gloo"), compute)
+    assert simulator.simulate(gather + step).duration > 0

@@ -67,8 +67,8 @@ def test_only_the_first_collective_of_a_kind_pays_and_all_clocks_agree(plan: str
 
     def seconds(initial_window: int | None, *, exact: bool = False) -> float:
         network = star(100, 0.010, initial_window).network(4)
-        pricer = StepSimulator(network, (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4), exact=exact)
-        once, twice = (pricer.simulate(waves).duration for waves in (step[:1], step))
+        simulator = StepSimulator(network, (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4), exact=exact)
+        once, twice = (simulator.simulate(waves).duration for waves in (step[:1], step))
         warm = StepSimulator(
             star(100, 0.010, None).network(4), (1, 4), collectives_named(plan), ComputeModel(1.0, (1.0,) * 4)
         )
@@ -122,14 +122,14 @@ OCEAN = Star(bandwidth="10Gbit/s", latency="40ms")
 
 
 def priced(network: Star, members: int, plan: str, op: str, payload: int, *, exact: bool = False) -> float:
-    pricer = StepSimulator(
+    simulator = StepSimulator(
         network.network(members),
         (1, members),
         collectives_named(plan),
         ComputeModel(1.0, (1.0,) * members),
         exact=exact,
     )
-    return pricer.simulate(((CollectiveOp(op, "shards", "optimizer", "w", "fp32", payload),),)).duration
+    return simulator.simulate(((CollectiveOp(op, "shards", "optimizer", "w", "fp32", payload),),)).duration
 
 
 @pytest.mark.parametrize(("window", "rate"), [(None, 3 * MIB / 0.16), ("12MiB", 12 * MIB / 0.16), ("1GiB", 10e9 / 8)])
@@ -183,10 +183,10 @@ def test_who_waits_for_a_link_waits_for_windows_meanwhile() -> None:
     ocean = Wan(regions={"a": 8, "b": 8}, bandwidth="10Gbit/s", latency="40ms", local_bandwidth="3Tbit/s")
     step: StepOps = ((CollectiveOp("all_reduce", "replicas", "optimizer", "w", "fp32", 10**9),),)
     for exact in (False, True):
-        pricer = StepSimulator(
+        simulator = StepSimulator(
             ocean.network(16), (2, 8), collectives_named("nccl"), ComputeModel(1.0, (1.0,) * 16), exact=exact
         )
-        assert pricer.simulate(step).duration == pytest.approx(1e9 / (2 * 3 * MIB) * 0.08, rel=0.01)
+        assert simulator.simulate(step).duration == pytest.approx(1e9 / (2 * 3 * MIB) * 0.08, rel=0.01)
 
 
 def test_a_message_within_a_host_without_links_has_no_delay() -> None:

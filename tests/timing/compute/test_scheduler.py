@@ -68,14 +68,14 @@ def test_both_ways_agree_and_no_work_is_lost(tasks: list[tuple[float, float]]) -
 
 def priced(step: StepOps, overlap: Overlap | None = None) -> tuple[float, float]:
     """Return seconds of a step and of its computing; two workers, 1 FLOP/s, a link of 1 byte a second."""
-    pricer = StepSimulator(
+    simulator = StepSimulator(
         Star(bandwidth=8.0, latency=0).network(2),
         (2, 1),
         collectives_named("ring"),
         ComputeModel(1.0, (1.0, 1.0)),
         overlap,
     )
-    timing = pricer.simulate(step)
+    timing = simulator.simulate(step)
     return timing.duration, timing.compute_seconds
 
 

@@ -14,7 +14,7 @@ from torch._C._distributed_c10d import _compute_bucket_assignment_by_size as tor
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, WaveOps
 from simdist.compute_types import GradientReadiness
 from simdist.timing.overlap import DDP
-from tests.timing.overlap.test_overlap import pricer
+from tests.timing.overlap.test_overlap import simulator
 from tests.timing.overlap.test_overlap_examples import SECOND, hand_pricer, spans
 from tests.timing.recorded_steps import SETUPS, recorded
 
@@ -105,7 +105,7 @@ def test_what_is_computed_again_comes_before_the_gradients() -> None:
 def test_a_ledger_row_spans_all_buckets_that_carry_some_of_it() -> None:
     step = recorded("ddp 4x1 adamw")
     policy, mesh = DDP(first_bucket=1, bucket=1), SETUPS["ddp 4x1 adamw"].mesh
-    timing = pricer(policy, mesh).simulate(step)
+    timing = simulator(policy, mesh).simulate(step)
     assert len(payloads(policy, step)) > 15  # of three units
     for wave, ops in enumerate(step):
         for item, op in enumerate(ops):

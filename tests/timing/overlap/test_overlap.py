@@ -30,7 +30,7 @@ each_case = pytest.mark.parametrize(("setup", "policy"), CASES)
 each_policy = pytest.mark.parametrize("policy", POLICIES.values(), ids=POLICIES)
 
 
-def pricer(
+def simulator(
     policy: Overlap,
     mesh: tuple[int, int],
     topology: Topology | None = None,
@@ -97,7 +97,7 @@ def test_bytes_do_not_depend_on_the_policy(setup: str, policy: str) -> None:
 @cache
 def booked(setup: str, policy: Overlap) -> tuple[str, int]:
     step, mesh = recorded(setup), SETUPS[setup].mesh
-    ledger = Ledger(MeshShape(*mesh), pricer(policy, mesh).plans)
+    ledger = Ledger(MeshShape(*mesh), simulator(policy, mesh).plans)
     ledger.add_step(1, step, itertools.repeat((0.0, 0.0), sum(isinstance(op, CollectiveOp) for w in step for op in w)))
     return ledger.sha256(), ledger.total_bytes
 
@@ -106,7 +106,7 @@ def test_a_profile_sees_the_bucket_and_so_may_choose_another_plan() -> None:
     """The exception to the law above: MPI reduces up to 2 KiB in another way, and a bucket is one message."""
     step = backward_only([1024] * 4)
     names = {
-        one.policy: {plan.name for plans in pricer(one, (4, 1), plan=Mpi()).plans(step) for plan in plans}
+        one.policy: {plan.name for plans in simulator(one, (4, 1), plan=Mpi()).plans(step) for plan in plans}
         for one in (NoOverlap(), DDP())
     }
     assert names == {"none": {"recursive_doubling"}, "ddp": {"halving_doubling"}}
@@ -142,7 +142,7 @@ def test_overlap_never_slows_recorded_steps_down(setup: str, policy: str) -> Non
     """
     step, mesh = recorded(setup), SETUPS[setup].mesh
     for name in in_turn(setup, policy):
-        one, other = (pricer(each, mesh, NETWORKS[name]) for each in (POLICIES[policy], NoOverlap()))
+        one, other = (simulator(each, mesh, NETWORKS[name]) for each in (POLICIES[policy], NoOverlap()))
         assert one.simulate(step).duration <= other.simulate(step).duration * (1 + 1e-12), name
 
 
@@ -159,7 +159,7 @@ def test_overlap_never_slows_random_steps_down(
             tuple(replace(op, gradients=()) if isinstance(op, CollectiveOp) else op for op in wave) for wave in step
         )
         overlapped, plain = (
-            pricer(one, mesh, NETWORKS[name]).simulate(whole).duration for one in (policy, NoOverlap())
+            simulator(one, mesh, NETWORKS[name]).simulate(whole).duration for one in (policy, NoOverlap())
         )
         assert overlapped <= plain * (1 + 1e-12)
 
@@ -172,7 +172,7 @@ def test_small_buckets_may_be_slower_than_no_overlap() -> None:
     )
     step = ((ComputeOp(0.0, purpose="backward", tensor="w"),), (reduction,))
     policies = (NoOverlap(), DDP(first_bucket=8), DDP(first_bucket=4))
-    times = [pricer(one, (2, 1), Star(bandwidth=1e30, latency=1e-2)).simulate(step).duration for one in policies]
+    times = [simulator(one, (2, 1), Star(bandwidth=1e30, latency=1e-2)).simulate(step).duration for one in policies]
     assert times == pytest.approx([4e-2, 4e-2, 8e-2], rel=1e-12)
 
 
@@ -181,7 +181,7 @@ def test_kinds_of_one_wave_that_share_a_communicator_may_be_slower() -> None:
     backward = ComputeOp(0.0, purpose="backward", tensor="w")
     both = tuple(CollectiveOp(op, "shards", "grad_reduce", "w", "fp32", 0) for op in ("reduce_scatter", "all_gather"))
     far = Star(latency=1e-2)
-    times = [pricer(one, (1, 2), far).simulate(((backward,), both)).duration for one in (NoOverlap(), FSDP())]
+    times = [simulator(one, (1, 2), far).simulate(((backward,), both)).duration for one in (NoOverlap(), FSDP())]
     assert times == pytest.approx([2e-2, 4e-2], rel=1e-12)
 
 
@@ -194,7 +194,7 @@ def all_that_computes(step: StepOps) -> list[ComputeOp]:
 
 def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
     """How long each stream would be busy if nothing else were under way, on a star whose groups share no link."""
-    price = pricer(NoOverlap(), mesh).simulate
+    price = simulator(NoOverlap(), mesh).simulate
     busy: dict[str, float] = {}
     for task in graph.tasks:
         busy[task.stream] = busy.get(task.stream, 0.0) + price((tuple(map(bare, task.ops)),)).duration
@@ -205,7 +205,7 @@ def alone(graph: StepGraph, mesh: tuple[int, int]) -> dict[str, float]:
 @each_case
 def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
     step, mesh = recorded(setup), SETUPS[setup].mesh
-    price = pricer(POLICIES[policy], mesh)
+    price = simulator(POLICIES[policy], mesh)
     timing = price.simulate(step)
     for stream, seconds in alone(timing.graph, mesh).items():
         assert timing.duration >= seconds * (1 - 1e-12), stream
@@ -216,7 +216,7 @@ def test_no_stream_is_faster_than_its_work(setup: str, policy: str) -> None:
 def test_infinite_bandwidth_without_latency_leaves_computing(setup: str, policy: str) -> None:
     """What is computed for compression may run beside the backward passes; all else takes its own time."""
     step, mesh = recorded(setup), SETUPS[setup].mesh
-    timing = pricer(POLICIES[policy], mesh, Star(bandwidth=1e30, latency=0)).simulate(step)
+    timing = simulator(POLICIES[policy], mesh, Star(bandwidth=1e30, latency=0)).simulate(step)
     own = {True: 0.0, False: 0.0}
     for op in all_that_computes(step):
         own[op.purpose in ("grad_reduce", "encode", "decode")] += op.flops / FLOPS_PER_SECOND
@@ -233,11 +233,11 @@ def test_computing_at_no_time_leaves_communication(setup: str, policy: str) -> N
     silent = tuple(
         tuple(replace(op, flops=0.0) if isinstance(op, ComputeOp) else bare(op) for op in wave) for wave in step
     )
-    timing = pricer(POLICIES[policy], mesh).simulate(silent)
+    timing = simulator(POLICIES[policy], mesh).simulate(silent)
     assert timing.compute_seconds == timing.hidden_comm_seconds == 0
     assert timing.duration == pytest.approx(lengths(timing, computing=False)[0], rel=1e-12)
     assert timing.duration == pytest.approx(
-        pricer(POLICIES[policy], mesh, flops_per_second=1e30).simulate(step).duration
+        simulator(POLICIES[policy], mesh, flops_per_second=1e30).simulate(step).duration
     )
 
 
@@ -285,7 +285,7 @@ def check_bookkeeping(timing: StepTiming) -> float:
 @each_case
 def test_recorded_steps_split_into_computing_and_exposed_communication(setup: str, policy: str) -> None:
     """Workers are equal, so none of them idles: what is not computing is exposed communication,."""
-    timing = pricer(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
+    timing = simulator(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
     assert check_bookkeeping(timing) == pytest.approx(timing.duration, rel=1e-9)
 
 
@@ -298,18 +298,18 @@ def test_random_steps_split_into_computing_and_exposed_communication(
 ) -> None:
     """Payloads here do not divide evenly, so that groups may finish apart and then wait for each other."""
     if suits(policy, mesh):
-        timing = pricer(policy, mesh).simulate(step)
+        timing = simulator(policy, mesh).simulate(step)
         assert check_bookkeeping(timing) <= timing.duration * (1 + 1e-9)
 
 
 def test_nothing_is_hidden_without_overlap() -> None:
     for setup, case in SETUPS.items():
-        timing = pricer(NoOverlap(), case.mesh).simulate(recorded(setup))
+        timing = simulator(NoOverlap(), case.mesh).simulate(recorded(setup))
         assert timing.hidden_comm_seconds <= 1e-12 * timing.duration, setup
 
 
 def test_overlap_hides_something() -> None:
     """So that the laws above do not hold for want of overlap."""
     for setup, policy in (("ddp 4x1 adamw", "ddp, small buckets"), ("fsdp 1x4 adamw", "fsdp")):
-        timing = pricer(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
+        timing = simulator(POLICIES[policy], SETUPS[setup].mesh).simulate(recorded(setup))
         assert timing.hidden_comm_seconds > 0.1 * timing.compute_seconds

@@ -12,7 +12,7 @@ from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps, 
 from simdist.network import Star, TwoLevel
 from simdist.timing.overlap import DDP, FSDP, NoOverlap, Overlap
 from simdist.timing.step_time import StepSimulator, StepTiming
-from tests.timing.overlap.test_overlap import pricer
+from tests.timing.overlap.test_overlap import simulator
 from tests.timing.recorded_steps import backward_only, recorded
 
 #: bytes that a link of :func:`hand_pricer` carries in a second
@@ -24,7 +24,7 @@ def hand_pricer(policy: Overlap, mesh: tuple[int, int]) -> StepSimulator:
 
     Two members take S/2 for a gather or scatter of S bytes, and S for an all-reduce.
     """
-    return pricer(policy, mesh, Star(bandwidth=8.0 * SECOND, latency=0), flops_per_second=1.0)
+    return simulator(policy, mesh, Star(bandwidth=8.0 * SECOND, latency=0), flops_per_second=1.0)
 
 
 def spans(timing: StepTiming) -> dict[str, object]:
@@ -118,7 +118,7 @@ def test_more_prefetch_may_be_slower() -> None:
     reduce = CollectiveOp("all_reduce", "replicas", "grad_reduce", "w", "fp32", 0)
     step = ((gather,), (ComputeOp(1.0, purpose="backward"),), (scatter,), (reduce,)) * 3
     far = TwoLevel(island_size=2, latency=2.5, island_bandwidth=8.0 * SECOND, island_latency=0)
-    times = [pricer(FSDP(prefetch=n), (2, 2), far, flops_per_second=1.0).simulate(step).duration for n in (0, 1, 2)]
+    times = [simulator(FSDP(prefetch=n), (2, 2), far, flops_per_second=1.0).simulate(step).duration for n in (0, 1, 2)]
     assert times == pytest.approx([33, 33, 34], rel=1e-12)
 
 
@@ -176,5 +176,5 @@ def test_the_default_buckets_hold_1_and_then_25_mebibytes() -> None:
 def test_compressed_gradients_fill_buckets_by_what_travels() -> None:
     """PowerSGD's rounds begin with computing, which has no bytes; its factors count, and so buckets do close early."""
     step = recorded("ddp 4x1 powersgd")
-    each, all_in_one = (pricer(DDP(first_bucket=n, bucket=n), (4, 1)).simulate(step) for n in (1, 2**30))
+    each, all_in_one = (simulator(DDP(first_bucket=n, bucket=n), (4, 1)).simulate(step) for n in (1, 2**30))
     assert all_in_one.hidden_comm_seconds == 0 < each.hidden_comm_seconds

@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-from simdist.launcher.shapes.overlays import ORIGIN
-from simdist.launcher.shapes.scratch import PARTIAL_DOWNLOAD, is_stand_in
+from simdist.launcher.file_protection.overlays import ORIGIN
+from simdist.launcher.file_protection.scratch import PARTIAL_DOWNLOAD, is_stand_in
 
 _OPAQUE = "user.overlay.opaque"
 #: SQLite would apply such a file to the existing database of the same name.

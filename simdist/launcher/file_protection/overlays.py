@@ -2,8 +2,8 @@
 
 The host builds a *view* of the whole file system in a private mount namespace, and makes it its root. In the view, each
 directory that the user can change has an overlay, so the script sees its changes, but they go to the temporary folder.
-:mod:`simdist.launcher.shapes.overlay_changes` later takes the new files from there, and
-:mod:`simdist.launcher.shapes.file_guard` protects what has no overlay. This module does not import PyTorch.
+:mod:`simdist.launcher.file_protection.overlay_changes` later takes the new files from there, and
+:mod:`simdist.launcher.file_protection.file_guard` protects what has no overlay. This module does not import PyTorch.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from simdist.launcher.shapes import namespaces
-from simdist.launcher.shapes.file_survey import MAX_FOLDER_ENTRIES, Survey, list_entries, watch_files
-from simdist.launcher.shapes.scratch import Protection, Scratch, is_within, iter_ancestors, unlock_folders
+from simdist.launcher.file_protection import namespaces
+from simdist.launcher.file_protection.file_survey import MAX_FOLDER_ENTRIES, Survey, list_entries, watch_files
+from simdist.launcher.file_protection.scratch import Protection, Scratch, is_within, iter_ancestors, unlock_folders
 
 OPT_OUT = "SIMDIST_NO_OVERLAY"
 #: The attribute of a file in an overlay's upper folder that began as a copy of an existing one.

@@ -1,4 +1,4 @@
-"""Protection of the user's files in Python, where :mod:`simdist.launcher.shapes.overlays` does not cover them.
+"""Protection of the user's files in Python, where :mod:`simdist.launcher.file_protection.overlays` does not cover them.
 
 A script without data would overwrite checkpoints and logs with placeholders, and delete the checkpoints that it takes
 to be older. A file from before the launch therefore never changes through Python's file functions: writes go to a
@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from simdist.launcher.shapes.scratch import LOCK, PARTIAL_DOWNLOAD, Scratch, is_within
+from simdist.launcher.file_protection.scratch import LOCK, PARTIAL_DOWNLOAD, Scratch, is_within
 
 # The functions from before the patches.
 _open = io.open

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from simdist.launcher.shapes.namespaces import read_ids
-from simdist.launcher.shapes.scratch import read_signature
+from simdist.launcher.file_protection.namespaces import read_ids
+from simdist.launcher.file_protection.scratch import read_signature
 
 #: The most entries that a search visits in all, and in one directory.
 MAX_ENTRIES = 5000

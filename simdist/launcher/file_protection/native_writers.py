@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import functools
-import importlib.util
 import os
 import sys
-from collections.abc import Callable, Sequence
-from importlib.machinery import ModuleSpec
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from simdist.launcher.shapes.file_guard import FileGuard
+from simdist.launcher.file_protection.file_guard import FileGuard
+from simdist.launcher.kernels.importer import StandInFinder
 
 #: An existing file above this size is not copied for ``np.memmap``, which opens files for updating by default.
 MAX_COPIED_BYTES = 2**28
@@ -58,7 +57,9 @@ def guard_native_writers(guard: FileGuard) -> None:
     waiting = {name for name in _WRITERS if name not in sys.modules}
     for name in _WRITERS.keys() - waiting:
         _patch_module(guard, sys.modules[name])
-    sys.meta_path.insert(0, _ImportWatcher(waiting, functools.partial(_patch_module, guard)))
+    finder = StandInFinder(only_installed=False)
+    finder.patches = dict.fromkeys(waiting, functools.partial(_patch_module, guard))
+    sys.meta_path.insert(0, finder)
     _map_large_files_privately(guard)
 
 
@@ -92,34 +93,6 @@ def _redirect_path(guard: FileGuard, writer: _Writer, original: Callable[..., An
         return original(*values, **kwargs)
 
     return call
-
-
-class _ImportWatcher:
-    """An import hook that calls ``patch`` on each of the modules ``names`` after it has run."""
-
-    def __init__(self, names: set[str], patch: Callable[[ModuleType], None]) -> None:
-        self._names = names
-        self._patch = patch
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._names:
-            return None
-        self._names.remove(name)
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._names.add(name)  # libraries also ask for a module without importing it
-        if spec is not None and spec.loader is not None:
-            loader: Any = spec.loader
-            execute = loader.exec_module
-
-            def execute_and_patch(module: ModuleType) -> None:
-                execute(module)
-                if module.__name__ == name:
-                    self._patch(module)
-
-            loader.exec_module = execute_and_patch
-        return spec
 
 
 def _map_large_files_privately(guard: FileGuard) -> None:
