@@ -44,7 +44,7 @@ BEST: dict[str, Rule] = {
     "Muon": Muon(lr=0.08, weight_decay=0.0799, mu=0.75, scale="spectral", auxiliary=AUXILIARY),
     "Dion": Dion(lr=0.12, weight_decay=0.00332, mu=0.5, **LOW_RANK),
     # The paper's error feedback reaches a higher loss here (docs/findings/orth_dion.md).
-    "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, error_feedback="code", beta=0.5, **LOW_RANK),
+    "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, form="momentum", **LOW_RANK),
 }
 
 
@@ -58,6 +58,7 @@ def scenario() -> Scenario:
         optimizer=BEST["AdamW"],
         lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
+        # Two sites, here called islands, with slower links inside than the GPU servers of `Sites` have.
         network=TwoLevel(
             bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s", island_latency="5us"
         ),

@@ -21,9 +21,7 @@ EVERY = 12
 BANDWIDTHS = ["300kbit/s", "1Mbit/s", "10Mbit/s", "100Mbit/s", "1Gbit/s", "10Gbit/s"]
 
 SHARED: dict[str, Any] = {"weight_decay": 0.0, "auxiliary": AdamW(lr=0.08, weight_decay=0.0)}
-ORTH_DION = OrthDion(
-    lr=0.12, beta=0.5, error_feedback="code", scale="spectral", rank_fraction=0.25, left_side="columns", **SHARED
-)
+ORTH_DION = OrthDion(lr=0.12, form="momentum", rank_fraction=0.25, left_side="columns", **SHARED)
 #: Tuned hyperparameters, from analysis/findings/low_communication/tuning.csv.
 METHODS: dict[str, dict[str, Any]] = {
     "AdamW": {"optimizer.lr": 0.016},

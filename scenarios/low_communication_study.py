@@ -25,9 +25,7 @@ BANDWIDTHS = [*(f"{rate}Mbit/s" for rate in (0.3, 1, 3, 10, 30, 100, 300)), "1Gb
 SHARED: dict[str, Any] = {"weight_decay": 0.0, "auxiliary": AdamW(lr=0.08, weight_decay=0.0)}
 ADAMW = GroupedAdamW(lr=0.008, betas=(0.75, 0.95), **SHARED)
 MUON = Muon(lr=0.08, mu=0.75, scale="spectral", **SHARED)
-ORTH_DION = OrthDion(
-    lr=0.12, beta=0.5, error_feedback="code", scale="spectral", rank_fraction=0.25, left_side="columns", **SHARED
-)
+ORTH_DION = OrthDion(lr=0.12, form="momentum", rank_fraction=0.25, left_side="columns", **SHARED)
 
 METHODS: dict[str, dict[str, Any]] = {
     "AdamW": {},

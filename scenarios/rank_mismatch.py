@@ -21,7 +21,7 @@ from simdist.workloads import ByteGPT
 SHARED: dict[str, Any] = {"lr": 0.12, "weight_decay": 0.0133, "scale": "spectral", "auxiliary": AdamW(lr=0.08)}
 METHODS = {
     "Dion": Dion(rank=16, mu=0.5, left_side="columns", **SHARED),
-    "Orth-Dion (momentum)": OrthDion(rank=16, error_feedback="code", beta=0.5, left_side="columns", **SHARED),
+    "Orth-Dion (momentum)": OrthDion(rank=16, form="momentum", left_side="columns", **SHARED),
 }
 
 

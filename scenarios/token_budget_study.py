@@ -24,9 +24,7 @@ BANDWIDTHS = [*(f"{rate}Mbit/s" for rate in (0.3, 1, 3, 10, 30, 100, 300)), "1Gb
 
 SHARED: dict[str, Any] = {"weight_decay": 0.0, "auxiliary": AdamW(lr=0.02, weight_decay=0.0)}
 MUON = Muon(lr=0.04, mu=0.9, scale="spectral", **SHARED)
-ORTH_DION = OrthDion(
-    lr=0.04, beta=0.25, error_feedback="code", scale="spectral", rank_fraction=0.25, left_side="columns", **SHARED
-)
+ORTH_DION = OrthDion(lr=0.04, form="momentum", beta=0.25, rank_fraction=0.25, left_side="columns", **SHARED)
 METHODS: dict[str, dict[str, Any]] = {
     "AdamW": {},
     "Muon": {"optimizer": MUON},

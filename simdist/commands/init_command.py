@@ -62,10 +62,7 @@ from torch.utils.data import Dataset, TensorDataset
 """
 #: Topology class and constructor call: sites of four workers for HSDP, otherwise a single switch.
 NETWORKS = {
-    "hsdp": (
-        "TwoLevel",
-        'TwoLevel(bandwidth="100Mbit/s", latency="200us", island_size=4, island_bandwidth="100Gbit/s")',
-    ),
+    "hsdp": ("Sites", 'Sites(site_size=4, bandwidth="100Mbit/s", latency="200us")'),
     "": ("Star", 'Star(bandwidth="100Mbit/s", latency="50us")'),
 }
 

@@ -10,7 +10,7 @@ from typing import Any
 from simdist.runs.batch_split import MAX_ACCUMULATE, count_micro_batches, reset_shares
 from simdist.scenario import Scenario
 
-#: The sections that define a method. A candidate resets them, and inherits all other settings.
+#: The scenario sections that define a method. A candidate resets them, and inherits all other settings.
 BASELINE: dict[str, Any] = {"optimizer": {"name": "adamw", "lr": 1e-3}, "schedule": "every_step", "compression": {}}
 #: Tokens per step of the large-batch baseline, at most.
 LARGE_BATCH = 2**22
@@ -122,7 +122,7 @@ CANDIDATES = (
     # A study tunes the row "MuLoCo" for its own model.
     Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
 )
-#: A second label of the baseline when all methods send bf16, under which programs look it up.
+#: The label under which the Python API also lists the baseline if all methods send bf16.
 BF16_LABEL = "AdamW, bf16 gradients"
 _LARGE_BATCH_LABEL = "AdamW, large batch"
 _BF16_LARGE_BATCH_LABEL = "AdamW, bf16, large batch"
@@ -154,7 +154,9 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
             yield _adapt_tables(candidate, scenario) if candidate is _FOUR_BIT_ORTH_DION else candidate
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
     if any(group.batch_share < 1 for group in scenario.compute.groups):
-        accumulate -= accumulate % scenario.accumulate  # the shares stay whole examples
+        accumulate -= (
+            accumulate % scenario.accumulate
+        )  # a slower GPU's share of the batch must be a whole number of examples
     if mesh.replicas > 1 and accumulate > scenario.accumulate:
         label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
         yield Candidate(label, {"accumulate": accumulate, "accumulate_sync": "last"}, None, study=None)

@@ -279,7 +279,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         in_flight = job.stages[stage].in_flight
         notes = (*notes, f"memory is for stage {stage}, which keeps the activations of {in_flight} micro-batches")
     parameters = sum(math.prod(param.shape) * param.placement.experts for unit in task.units for param in unit.params)
-    if task.tensor_split:  # the task is only one worker's part
+    if task.tensor_split:  # the task has only one tensor-parallel worker's part of the model
         parameters, notes = scenario.workload.size().parameters, (*notes, *list_tensor_parallel_notes(scenario))
     notes = (*job.notes, *notes, *list_expert_parallel_notes(scenario))
     if any(group.batch_share < 1 for group in scenario.compute.groups):

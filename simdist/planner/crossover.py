@@ -36,7 +36,7 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
     def simulate(slowness: float) -> float:
         return retime_step(plan, scale_slow_links(plan.scenario, 1 / slowness), shared)
 
-    # The step time is convex in the links' slowness, and linear once they limit it, so secants approach from above.
+    # Step time is convex in 1 / bandwidth, so the secant method approaches the crossover from the slow side.
     points = [(slowness, seconds) for slowness, seconds in _list_curve_points(method) if seconds > target]
     if len(points) < 2:
         points = [(_MAX_FACTOR, simulate(_MAX_FACTOR)), (_MAX_FACTOR / 2, simulate(_MAX_FACTOR / 2))]
@@ -54,7 +54,7 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
 
 
 def _list_curve_points(method: RankedMethod) -> list[tuple[float, float]]:
-    """Return the slowness of the links and the step time at each point of a method's curve, the slowest first."""
+    """Return the factor by which the links are slowed, and the step time, along a method's curve, slowest first."""
     own, _ = find_slow_link(method.plan.scenario)
     useful = method.plan.utilisation * method.plan.step_seconds
     return [(own / rate, useful / utilization) for rate, utilization in sorted(method.curve.items()) if utilization]

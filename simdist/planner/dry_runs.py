@@ -1,4 +1,4 @@
-"""The models, dry runs and replays of plans, and what consecutive plans share of them."""
+"""The models, dry runs and replays of plans, with a cache that consecutive plans share."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class SimulatorCache:
         return self._get_cluster(scenario).simulator
 
     def get_shared(self, scenario: Scenario) -> SharedResults:
-        """Return the results of :meth:`get` that also hold at other link rates."""
+        """Return the simulator's cached results that remain valid at other link rates."""
         return self._get_cluster(scenario).shared
 
     def _get_cluster(self, scenario: Scenario) -> _Cluster:
@@ -125,7 +125,7 @@ class SimulatorCache:
     def record(self, scenario: Scenario, task: Task) -> tuple[Job, StepEstimates]:
         """Return the job of a scenario, and the operations of its steps from a dry run."""
         for settings, known in self._recorded:
-            if settings == (task, scenario):  # as after a check of its memory
+            if settings == (task, scenario):  # a memory check has recorded this scenario
                 return known
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)

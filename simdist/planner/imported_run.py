@@ -36,7 +36,7 @@ class ImportedRun:
 
     Attributes:
         scenario: the planned scenario, whose ``steps`` is the length of the run.
-        recorded: the estimate of the steps that stand for all.
+        recorded: the estimate of the few steps that the whole run repeats.
         losses: the loss columns of ``steps.parquet``, each of shape [steps], with NaN where nothing was logged.
         summary: the contents of ``summary.json``.
     """

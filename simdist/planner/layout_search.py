@@ -3,8 +3,8 @@
 The search varies the tensor and expert sizes within a server, and on each such mesh the layouts of
 :mod:`simdist.planner.pass_layouts`. Replicas and stages stay, because they decide what crosses the slow links.
 
-The search skips layouts that compute and send more than one that fits, and stops at the first tensor or expert size, or
-larger micro-batch of a pipeline, without gain.
+The search skips a layout that computes and sends more than another layout that fits. It stops enlarging the tensor
+size, the expert size or a pipeline's micro-batch as soon as that gains nothing.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ from simdist.scenario.overrides import override
 
 #: The search keeps these settings if the user has set them. The batch settings also define the global batch.
 _OPTIONAL_KEYS = ("mesh.sharding", "mesh.tensor", "mesh.experts", "activation_checkpointing", "accumulate_sync")
-#: A layout replaces a simpler one only if it is this much faster. Less is far within the error of a plan.
+#: A layout replaces a simpler one only if it is this much faster. A plan's error is far larger.
 MIN_GAIN = 1.02
-#: Searches for several methods return to the same meshes and layouts.
+#: The number of dry runs to cache, because the searches for several methods try the same layouts.
 SEARCH_CACHE_SIZE = 32
 
 
@@ -98,7 +98,7 @@ class LayoutSearch:
             while pending:
                 settings = pending.pop(0).settings
                 changed = change_plan(scenario, settings)
-                # One step shows most shortfalls, at a fraction of the cost of a schedule's period.
+                # A dry run of one step finds most layouts that lack memory, and costs far less than a whole period.
                 is_screened = settings and not has_refitted and changed.steps > 1
                 probe = probe_memory(override(changed, {"steps": 1}) if is_screened else changed, self._simulators)
                 if is_screened and self._has_room(probe):
@@ -107,7 +107,7 @@ class LayoutSearch:
                     estimate = plan(probe.scenario, self._simulators)
                     return estimate, describe_fit(settings, estimate)
                 if not has_refitted:
-                    # The method keeps more state than AdamW, for which the smaller layouts of this mesh were not timed.
+                    # The method keeps more state than AdamW, so add the smaller layouts that AdamW did not need.
                     has_refitted = True
                     mesh = _describe_mesh(replica, probe.scenario.mesh.tensor, probe.scenario.mesh.experts)
                     pending = sorted([*pending, *self._time_mesh(replica, mesh, math.inf, probe)], key=_rank_layout)
@@ -132,7 +132,7 @@ class LayoutSearch:
         if explain_fixed_layout(scenario, memory.known):
             return found
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # these would concern settings that the user did not give
+            warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
             for tensor in self._list_tensor_sizes(scenario):
                 before = _find_least_seconds(found)
                 found += self._time_expert_sizes(scenario, tensor, before)
@@ -173,7 +173,7 @@ class LayoutSearch:
     def _time_mesh(
         self, scenario: Scenario, mesh: dict[str, Any], limit: float, state: MemoryProbe | None = None
     ) -> list[MemoryFit]:
-        """Return the timed layouts on a mesh that have room in memory, also for the ``state`` of another method."""
+        """Return the timed layouts on a mesh that have room in memory, given another method's ``state`` if any."""
         probe = probe_memory(override(scenario, {**mesh, "steps": 1}), self._simulators)
         if state is not None:
             probe = probe._replace(held=state.held, ops=state.ops)

@@ -78,7 +78,7 @@ class SnapshotsByMode(Mapping[Checkpointing, Sequence[MemorySnapshot]]):
         self._known: dict[tuple[Checkpointing, bool], Sequence[MemorySnapshot]] = {}
 
     def list_snapshots(self, mode: Checkpointing, skips_repeats: bool) -> Sequence[MemorySnapshot]:
-        """Return a mode's snapshots. Those that ``skips_repeats`` leaves out raise no peak."""
+        """Return a mode's snapshots. ``skips_repeats`` omits repeated micro-batches, which cannot raise the peak."""
         if mode not in self:
             raise KeyError(mode)
         if (mode, skips_repeats) not in self._known:
@@ -228,7 +228,7 @@ def estimate_stage_memory(
     ahead = scenario.overlap.gathered_ahead
 
     def track(stage: Job, own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
-        return track_stage_memory(stage, own, widths, ahead, update)  # which tracks only two micro-batches
+        return track_stage_memory(stage, own, widths, ahead, update)  # the tracker follows only two micro-batches
 
     estimates, groups = [], scenario.compute.list_worker_groups()
     for index, first in enumerate(mesh.group("stages", 0)):
@@ -329,7 +329,7 @@ def track_stage_memory(
     # A pipeline does not keep the model's output.
     own = own and [one._replace(kept=one.kept - one.held, held=0.0) for one in own]
     saved = sum(one.kept for one in own or ())
-    # Without further micro-batches, as under GPipe, each backward pass frees one for good.
+    # Without further micro-batches, as under GPipe, each backward pass frees one's activations.
     others = stage.in_flight - 1, stage.in_flight - 1 - (job.accumulate == stage.in_flight)
     borrowed = float(sum(prod(param.shape) for param in stage.borrowed))
     stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params

@@ -80,7 +80,7 @@ class MemoryFit(NamedTuple):
 
 
 class MemoryProbe(NamedTuple):
-    """What the search needs of a layout's dry run."""
+    """A layout's scenario, memory estimate, persistent bytes and operations, from an untimed dry run."""
 
     scenario: Scenario
     memory: PeakMemory
@@ -115,12 +115,12 @@ def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit
     # With one replica, a method that acts between replicas would no longer be that method.
     merges_all = scenario.schedule.averages_exactly and scenario.compression.replicas is None
     factors = [n for n in range(2, mesh.replicas + merges_all) if mesh.replicas % n == 0]
-    # Merging n replicas divides their state by at most n. The largest is always tried, to report what is missing.
+    # Merging n replicas divides their state by at most n. The largest n is always tried, to report the shortfall.
     state = sum(probe.memory.held.values())
     factors = [n for n in factors if state / n < (probe.memory.device or 0.0) or n == factors[-1]]
     rejections = Rejections()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # these would concern settings that the user did not give
+        warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
         found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
         found += _try_smaller_layouts(scenario, {}, probe, simulators, rejections)
         for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
@@ -130,7 +130,7 @@ def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit
 
 
 def rank_fit(fit: MemoryFit) -> tuple[bool, float]:
-    """Return a sort key: layouts that fit by their time per token, then the others by their excess."""
+    """Return a sort key: layouts that fit by their time per token, then the others by their memory overrun."""
     return (False, fit.plan.count_days(1)) if fit.plan else (True, fit.needed / (fit.available or 1.0))
 
 

@@ -78,7 +78,7 @@ def build_plan_scenarios(
             scenarios[name] = override(scenarios[name], select_schedule(scenarios[name], overrides))
         if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
             scenario = scenarios[name]
-            # The defaults stand for mixed precision, also where wire.params only encodes messages.
+            # A bare model trains in mixed precision, even if its schedule uses wire.params only to encode messages.
             if scenario.computes_in != "bfloat16" and "precision" in scenario.schedule.trains:
                 scenarios[name] = override(scenario, {"precision.param_dtype": "bfloat16"})
     return scenarios

@@ -18,8 +18,8 @@ def list_plan_notes(
     """Return the notes of each estimate, with those about unused settings.
 
     Args:
-        given: the dotted keys or sections that the user has set. Others are not reported if they are the defaults
-            of a plan, which serve every method.
+        given: the dotted keys or sections that the user has set. A plan's own defaults serve every
+            method, so they are not reported as unused.
         only: if given, other keys are not reviewed, which saves dry runs.
     """
     reviewed: dict[str, list[str]] = {}

@@ -24,7 +24,7 @@ _SHARDINGS = (("optimizer", "last"), ("gradients", "last"), ("full", "last"), ("
 
 
 class PassLayout(NamedTuple):
-    """A worker's micro-batch, with the values of ``activation_checkpointing``, ``mesh.sharding`` and their sync."""
+    """A micro-batch size, with ``activation_checkpointing``, ``mesh.sharding`` and ``accumulate_sync``."""
 
     batch: int
     checkpointing: Checkpointing
@@ -42,7 +42,7 @@ class PassLayout(NamedTuple):
         return not recomputes_more and (self.batch == other.batch if is_pipeline else self.batch >= other.batch)
 
     def sends_no_more(self, other: PassLayout) -> bool:
-        """Return whether a micro-batch has no transfer that one of ``other`` lacks."""
+        """Return whether each transfer of this layout's micro-batch also occurs in ``other``."""
         return (self.sharding != "full" or other.sharding == "full") and self.reduces_each <= other.reduces_each
 
     def describe(self, scenario: Scenario) -> dict[str, Any]:
@@ -134,7 +134,7 @@ def bound_blocked_seconds(scenario: Scenario, ops: Sequence[StepOps], simulator:
         return 0.0
     transfers = Counter[tuple[str, str, int]]()
     for wave, count in count_waves(ops[:1]):
-        for op in wave[:1]:  # the others may overlap with it
+        for op in wave[:1]:  # a wave's other transfers may overlap with its first
             if isinstance(op, CollectiveOp) and op.purpose in BLOCKED_PASSES:
                 transfers[op.axis, op.op, op.payload_bytes * scenario.accumulate] += count
     seconds = 0.0

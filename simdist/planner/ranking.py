@@ -46,7 +46,7 @@ OWN_METHOD = "As configured"
 ONE_SITE = "AdamW, one site"
 #: Multiples of the cluster's bandwidth at which the utilization is estimated.
 CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
-#: About how many replays a ranking needs for each of those that its plans have needed so far.
+#: The approximate ratio of a ranking's total replays to the replays of its plans alone.
 _REPLAYS_PER_PLAN = 10
 
 
@@ -231,7 +231,7 @@ def rank_methods(
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
-        if candidate.key is None:  # these rows need their own search for a layout, which takes as long
+        if candidate.key is None:  # these rows need their own layout search, which is as slow as the analysis
             start_analyses()
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
@@ -285,7 +285,7 @@ def _plan_fastest_form(
 
 
 def add_bf16_label(ranking: Ranking) -> Ranking:
-    """Return the ranking for programs, which look up the bf16 baselines by their labels in any precision."""
+    """Return the ranking with its bf16 baselines also under the labels by which API users look them up."""
     methods = []
     for method in ranking.methods:
         methods.append(method)
@@ -351,7 +351,7 @@ def _find_target_setting(
         return estimate_step_seconds(vary_scenario(scenario, {key: value}), simulators)
 
     if ranks := candidate.ranks:
-        # The planned rank shows on which side of it the answer lies.
+        # The utilization at the planned rank tells whether to search above or below that rank.
         if useful / estimate.step_seconds >= target:
             ranks = (current, *(rank for rank in ranks if rank > current))
         elif (best := useful / estimate_seconds(ranks[0])) < target:

@@ -39,12 +39,12 @@ class Remedy(NamedTuple):
 def find_remedy(plan: RunEstimate, simulators: SimulatorCache | None = None) -> Remedy | None:
     """Return the most specific change that relieves the plan's bottleneck, or None if it is compute-bound.
 
-    If the plan fits in memory, so does the change.
+    If the plan fits in memory, the changed plan must fit too.
     """
     for settings in _list_changes(plan):
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # these would concern settings that the user did not give
+                warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
                 changed = estimate_run(change_plan(plan.scenario, settings), simulators)
         except InputError:  # the change does not apply to this method or model
             continue

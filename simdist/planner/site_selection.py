@@ -84,7 +84,7 @@ def _plan_site(scenario: Scenario, sites: list[list[int]], index: int, planner: 
     settings = keep_global_batch(scenario, _select(scenario, sites, [index]))
     most = min(settings["accumulate"], max(scenario.accumulate, MAX_ACCUMULATE))
     found = []
-    for count in dict.fromkeys((most, 1)):  # accumulation keeps gradients beside the activations
+    for count in dict.fromkeys((most, 1)):  # accumulating needs memory for gradients and activations at once
         chosen = {**settings, "accumulate": count, "accumulate_sync": scenario.accumulate_sync if count > 1 else "last"}
         estimate, fit = planner(vary_scenario(scenario, chosen))
         found.append(SitePlan(index, chosen, estimate, fit))
@@ -94,7 +94,7 @@ def _plan_site(scenario: Scenario, sites: list[list[int]], index: int, planner: 
 
 
 def _select(scenario: Scenario, sites: list[list[int]], kept: list[int]) -> dict[str, Any]:
-    """Return the overrides for some sites. Replicas grow if only the other sites' sizes kept them small."""
+    """Return the overrides that keep only some sites, with the largest replicas that divide those sites."""
     settings, sizes = select_sites(scenario, [sites[index] for index in kept]), [len(sites[index]) for index in kept]
     size, possible = scenario.workers // scenario.mesh.replicas, math.gcd(*sizes)
     if size == math.gcd(*map(len, sites)) < possible:
@@ -127,7 +127,7 @@ def find_unhelpful_sites(
     """Return the sites without which training is fastest, if it is then about as fast as on all of them, or faster.
 
     Two weak sites would hide each other if left out one at a time. Sites are therefore sorted by each property and cut
-    at the widest gaps. The others train at most the same global batch, so that a larger batch does not pass for a gain.
+    at the widest gaps. The kept sites get no larger global batch, which would look like a gain.
 
     Args:
         fitted: the estimate of ``scenario`` on all sites, in a layout that fits.

@@ -81,7 +81,7 @@ def estimate_step_range(estimate: TimedEstimate) -> tuple[float, float]:
 def could_tie(leader: TimedEstimate, other: TimedEstimate) -> bool:
     """Return whether ``other`` may be as fast per token as ``leader``, anywhere in their ranges.
 
-    The error in the time of the passes is the same for both. Those of their communication and own work are not.
+    Both plans share the error in the passes' time, but not the errors in communication, optimizer and codecs.
     """
     factors = find_compute_range(leader.scenario.compute)
     for factor in (factors.low, 1.0, factors.high):
@@ -116,7 +116,7 @@ def _bound_step(estimate: TimedEstimate, factor: float) -> tuple[float, float]:
     step = estimate.step_seconds
     compute = count_critical_seconds(estimate)
     communication = step - compute + estimate.split["hidden_comm_seconds"]
-    # Faster passes hide less.
+    # Faster passes hide less communication.
     shortest = max(step + (factor - 1) * compute, min(communication, step))
     longest = shortest + HIGH.communication * communication
     if spans_servers(estimate.scenario):

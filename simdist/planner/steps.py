@@ -56,7 +56,7 @@ class StepEstimates(NamedTuple):
     """The result of a dry run, which does not depend on the network.
 
     Attributes:
-        held: bytes held after the last step, by category, for each worker or for one that stands for all.
+        held: bytes held after the last step, by category, for each worker, or once if all are alike.
     """
 
     recording: RecordedSteps

@@ -1,4 +1,4 @@
-"""Plans of any length: a dry run of the first steps, one cycle and the last steps stands for the whole run."""
+"""Plans of any length: a dry run covers the first steps, one cycle and the last steps, and the cycle is repeated."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
         if pattern.random or not repetition.added_steps or keys[: -repetition.period] == keys[repetition.period :]:
             break
         pattern = pattern._replace(random=True)
-    # A schedule's remarks on what a plan covers do not hold for a sample.
+    # A schedule's notes on which steps a plan covers are wrong if the steps were only sampled.
     outdated = scenario.schedule.review_plan(job) if repetition.sampled else []
     notes = tuple(note for note in job.notes if note not in outdated)
     return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate.recorded_steps, repetition)
@@ -71,7 +71,7 @@ def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:
     if job.swa is not None:
         patterns.append(StepPattern(job.swa.every, job.swa.start))
     for part in (outer.rule if schedule.sends_changes else None, outer.compressions.replicas):
-        if part is not None:  # these count synchronizations instead of steps
+        if part is not None:  # outer methods count synchronizations instead of steps
             period, startup, ending, random = part.step_pattern
             every = rounds.period
             patterns.append(StepPattern(period * every, rounds.startup + startup * every, ending * every, random))

@@ -96,7 +96,7 @@ def _divide(scenario: Scenario, micro_batches: int) -> tuple[float, list[WorkerG
         seconds = max(count / speed for count, speed in zip(examples, speeds, strict=True))
         return sum(count * size for count, size in zip(examples, sizes, strict=True)) / seconds / math.fsum(rates)
 
-    # Rounding one group's share up lengthens the step, which the others can use too.
+    # Rounding one group's share up lengthens the step, so the other groups can take more examples too.
     durations = sorted({math.ceil(round(most * speed / max(speeds), 6)) / speed for speed in speeds})
     best = max(map(fill, durations), key=measure_balance)
     divided = [one.model_copy(update={"batch_share": count / most}) for one, count in zip(groups, best, strict=True)]

@@ -33,11 +33,10 @@ def check_timing_keys(keys: Iterable[str]) -> None:
     for key in keys:
         section = key.split(".", 1)[0]
         if section not in TIMING_SECTIONS:
-            raise InputError(
-                f"{key}: retiming changes only simulated time; expected keys of {' or '.join(TIMING_SECTIONS)}: to "
-                "change "
-                f"anything else, train again with `simdist run --set {key}=...`"
-            )
+            sections = " or ".join(TIMING_SECTIONS)
+            is_link = section in ("bandwidth", "upload", "latency")
+            advice = f"write network.{key}" if is_link else f"train again with `simdist run --set {key}=...`"
+            raise InputError(f"{key}: retiming changes only simulated time; expected keys of {sections}: {advice}")
         if key.startswith("compute.groups"):
             raise InputError(f"{key}: retiming cannot divide the batch anew; expected `simdist plan` with --site")
         if key == "network.mode":

@@ -102,7 +102,7 @@ class SiteLayout:
             key: given[key] for key in ("mesh.replicas", "mesh.stages", "mesh.shards", "mesh.tensor") if key in given
         }
         if not all(isinstance(count, int) and count > 0 for count in mesh.values()):
-            return network  # validation reports the value
+            return network  # the scenario's validation reports the invalid value
         left, remainder = divmod(total, math.prod(mesh.values()))
         if "mesh.shards" not in mesh:
             within_site = max(1, size // mesh.get("mesh.tensor", 1))

@@ -77,6 +77,7 @@ def review_settings(scenario: Scenario, job: Job, planned: bool = False) -> list
         *review_compute_dtype(scenario),
         *review_gpu_settings(scenario),
         *_note_server_links(scenario),
+        *_note_spread_replicas(scenario),
     ]
 
 
@@ -91,6 +92,17 @@ def _note_server_links(scenario: Scenario) -> Iterator[str]:
         yield (
             f"network.server_bandwidth: servers have the NVLink of an H100 ({format_rate(rate)}); set "
             f"{format_rate(8 * links)} for {scenario.compute.device}"
+        )
+
+
+def _note_spread_replicas(scenario: Scenario) -> Iterator[str]:
+    """Report replicas whose shards are at several sites."""
+    network = scenario.network
+    mesh = scenario.mesh
+    if isinstance(network, Sites) and not network.site_sizes and mesh.replicas > 1 and mesh.shards > network.site_size:
+        yield (
+            f"mesh.shards: a replica's {mesh.shards} shards span several sites of {network.site_size}, so FSDP's "
+            f"gathers cross the slow links; set network.site_size={mesh.shards} for one replica per site"
         )
 
 

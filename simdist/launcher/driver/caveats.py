@@ -36,7 +36,7 @@ def summarize_caveats(
 ) -> dict[str, Any]:
     """Return ``caveats`` of ``summary.json``, and its ``notes`` with advice on the large ones.
 
-    Each kind has the mean work in a steady step of the rank that has most of it.
+    Each kind of caveat gets its mean work per steady step, on the rank where that work is largest.
 
     Args:
         ranks: For each rank, the caveats of each step.
@@ -66,7 +66,7 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     sentences = []
     for entry in summary.get("caveats", ()):
         where = f" ({join_first(entry['lines'], _MAX_LINES)})" if entry["lines"] else ""
-        if entry["kind"] == "skipped_matmuls":  # their traffic says little about their share
+        if entry["kind"] == "skipped_matmuls":  # their FLOPs are unknown, so no share is given
             sentences.append(f"The time omits the FLOPs of skipped GPU kernels that multiply matrices{where}.")
         elif shares := _list_large_shares(entry):
             sentences.append(f"{_SUBJECTS[entry['kind']]} {' and '.join(shares)}{where}.")

@@ -173,7 +173,7 @@ def _mentions_spawning(script: ScriptSettings) -> bool:
 
 
 def _adopt_workers(settings: LaunchSettings, workers: int) -> LaunchSettings:
-    """Return the settings for the ranks that a script has started. One worker stands for ``python train.py``."""
+    """Return the settings with as many workers as the script has started itself, as by ``mp.spawn``."""
     if settings.workers > 1:
         raise InputError(
             f"--workers: got {settings.workers}, but the script spawns {workers} ranks; expected --workers {workers}"

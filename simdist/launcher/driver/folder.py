@@ -25,7 +25,7 @@ from simdist.scenario.launch_settings import LaunchSettings
 
 #: The least number of seconds between saves, and the largest fraction of the time that they may take.
 SAVE_SECONDS, SAVE_SHARE = 2.0, 0.03
-#: Up to this many waves, a save simulates the run again to include its two latest steps, whose times are not final.
+#: A save of a run with at most this many waves simulates it again, to include the two steps that are not final.
 MAX_REPLAYED_WAVES = 5000
 _RUNNING_NOTE = "these steps were saved during the launch, which is still running or was killed"
 
@@ -43,7 +43,7 @@ class LaunchFolder:
         self._saved_steps, self._due, self._interval = 0, math.inf, SAVE_SECONDS
 
     def add(self, step: StepRecord) -> None:
-        """Take in one rank's step."""
+        """Record one rank's step."""
         self.has_steps |= step.trains
         self.record.add(step)
         if self._history is not None:
@@ -53,7 +53,7 @@ class LaunchFolder:
         self._due = min(self._due, time.monotonic() + self._interval)
 
     def save_if_due(self) -> None:
-        """Save the steps so far as those of an interrupted run, if new ones have waited long enough."""
+        """Save the steps so far as those of an interrupted run, if enough time has passed since the last save."""
         if time.monotonic() < self._due:
             return
         started, is_first = time.thread_time(), not self._saved_steps
@@ -72,7 +72,7 @@ class LaunchFolder:
             if len(recorder.steps) > self._saved_steps:
                 self._write(recorder, record, {"status": "interrupted", "notes": [_RUNNING_NOTE]}, running=True)
         self._due = math.inf
-        if not is_first:  # which also imports libraries
+        if not is_first:  # the first save also imports libraries
             self._interval = max(SAVE_SECONDS, (time.thread_time() - started) / SAVE_SHARE)
 
     def save(self, entries: dict[str, Any]) -> dict[str, Any]:

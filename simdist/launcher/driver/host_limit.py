@@ -16,7 +16,7 @@ from simdist.units import format_time
 
 
 def count_eager_calls(log: EventLog, steady: SteadySteps) -> float:
-    """Return the collectives, and the passes' uncompiled matmuls, in a steady step of the rank that has most."""
+    """Return the largest number, over ranks, of collectives and uncompiled matmuls in a steady step."""
     calls = list(map(_count_calls, log.waves))
     totals = (
         math.fsum(steady.weigh(step) * sum(map(calls.__getitem__, waves)) for step, waves in log.iter_steps(rank))

@@ -96,7 +96,7 @@ def extend_launch(
         *start, after = [*start, *range(after, after + period)][: losses.steps]
         period = 1
     later = losses.steps - skipped - recorded
-    # The last step ends what is in flight, but it can only follow the step of the cycle that it followed in the script.
+    # The recorded last step completes the transfers in flight, so it must keep its position in the cycle.
     ending = [recorded - 1] if later >= 0 and later % period == 0 and steady.last < recorded else []
     repeats, left = divmod(losses.steps - len(start) - len(ending), period)
     repetition = Repetition(len(start), period, repeats)

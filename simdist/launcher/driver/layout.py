@@ -22,7 +22,7 @@ _PLACING_KEYS = ("network.topology", "network.workers_per_host", "network.placem
 
 @dataclass(frozen=True)
 class LaunchLayout:
-    """Where the ranks run. What is None follows from the rest.
+    """The placement of the ranks. Fields that are None are derived from the others.
 
     Attributes:
         workers, nodes, per_node: the number of ranks, of nodes at all sites together, and of ranks in a node.

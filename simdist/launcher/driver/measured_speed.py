@@ -21,7 +21,7 @@ _TIMING_SECTIONS = ("network", "compute", "overlap")
 
 
 class MeasuredLaunch:
-    """Keeps the steps of a launch, and times them again at the measured speed. Without one, it does nothing.
+    """Keeps a launch's steps, and times them again at the measured speed, if a measurement was given.
 
     Raises:
         InputError: if the measurement cannot be compared with this launch.
@@ -35,7 +35,7 @@ class MeasuredLaunch:
         self.notes: list[str] = []
 
     def add(self, step: StepRecord) -> None:
-        """Take in one rank's step."""
+        """Record one rank's step."""
         if self._measured is not None:
             self._steps.append(step)
 

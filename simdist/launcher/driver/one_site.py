@@ -51,7 +51,7 @@ def simulate_one_site(run: Run, conditions: Conditions) -> OneSiteTimes | None:
     scale = factor * (conditions.compute.scale or 1.0)
     alone = override(conditions, {**select_sites(scenario, [site]), "compute.scale": scale})
     is_sharded = any(op.purpose == "param_gather" for ops in crossing for op in ops)
-    # At most all of the memory is shards, which grow by the factor.
+    # Upper bound: all memory is sharded state, and grows by the factor when fewer ranks hold it.
     needed = (run.summary.get("peak_memory") or {}).get("reserved_bytes", 0) * (factor if is_sharded else 1)
     if needed > (alone.compute.smallest.memory_bytes or needed):
         raise InputError("the script may not fit in the memory of one site")

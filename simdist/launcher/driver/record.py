@@ -30,7 +30,7 @@ class LaunchRecord:
     Attributes:
         log: The operations of all ranks.
         step_counts: The number of steps in the log, by rank.
-        caveats: Those of each step, by rank.
+        caveats: The caveats of each step, by rank.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class LaunchRecord:
         self._replay = StepReplay(timeline, self.accounting, self.log)
         self._add_row = add_row
         self._structures: dict[tuple[int, int], list[int]] = {}
-        #: Each rank's latest step. It is held back, because what follows the last step is counted with it.
+        #: Each rank's latest step. It is held back, because operations after the last step are added to it.
         self._latest: dict[int, tuple[list[int], dict[str, float]]] = {}
         self._sent = 0
         self.caveats: list[list[tuple[Caveat, ...]]] = [[] for _ in range(workers)]
@@ -61,7 +61,7 @@ class LaunchRecord:
         return time.monotonic() - self.started
 
     def add(self, record: StepRecord) -> None:
-        """Take in one rank's step, and simulate all steps that are now complete."""
+        """Record one rank's step, and simulate all steps that are now complete."""
         rank = record.rank
         key = (record.rank if record.owner is None else record.owner, record.structure)
         if record.waves is not None:
@@ -104,10 +104,10 @@ class LaunchRecord:
 
     def _commit(self, rank: int) -> None:
         if (latest := self._latest.pop(rank, None)) is not None:
-            if self._compute.profile is not None:  # a step that it does not fit must stay out of the log
+            if self._compute.profile is not None:  # a step that the profile does not match must stay out of the log
                 self._passes = self._compute.check_same_passes(self._look_up(latest[0]), self._passes)
             self.step_counts[rank] += 1
-            # A report is filed under the number of waves before it, so even an empty step needs one.
+            # A report is indexed by the number of waves before it, so even an empty step needs a wave.
             self.log.wave_indices[rank].extend(latest[0] or self._intern(((StreamOp(),),)))
             self.log.add_reports(rank, [(self.step_counts[rank], latest[1])])
 

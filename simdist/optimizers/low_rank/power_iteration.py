@@ -147,9 +147,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def _one_rank(self) -> LowRankOptimizer:
         if (self.rank is None) == (self.rank_fraction is None):
             got = "neither" if self.rank is None else "both"
-            raise ValueError(
-                f"got {got} of rank and rank_fraction; expected exactly one: set rank=16 or rank_fraction=0.25"
-            )
+            advice = "set rank=16 or rank_fraction=0.25" if self.rank is None else "clear the other, as with rank=null"
+            raise ValueError(f"got {got} of rank and rank_fraction; expected exactly one: {advice}")
         return self
 
     @property
