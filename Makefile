@@ -31,7 +31,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-torchtitan test-lowest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-mutations test-torchtitan test-lowest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -72,6 +72,10 @@ test-all: $(STAMP) ## run both suites with whole parameter grids and the exhaust
 
 test-gpu: $(STAMP) ## run the device tests on a CUDA GPU instead of the stand-in device
 	SIMDIST_TEST_DEVICE=cuda $(BIN)/python -m pytest tests/device --all-cases -m "slow or gpu or not slow"
+
+test-mutations: $(STAMP) ## print the sampled one-line mutations that the quick tests miss (ARGS="--seed 1"; not in CI)
+	test -d build/cosmic-ray || $(BIN)/python -m pip install --quiet --target build/cosmic-ray cosmic-ray==8.9.0
+	PYTHONPATH="$(CURDIR)/build/cosmic-ray" $(BIN)/python -m tests.mutation_sample $(ARGS)
 
 # Its own requirements would downgrade datasets, and the test needs none of the others.
 TITAN := torchtitan==0.3.0 spmd_types==0.2.3 torch_checkpointing torchdata triton tyro typeguard docstring_parser einops
