@@ -349,9 +349,10 @@ def get_doc_summary(obj: Any) -> str:
 
 
 def export_lazily(package: str, paths: Iterable[str]) -> None:
-    """Serve each ``module:Name`` in ``paths``, and the package's own modules, as attributes of ``package``."""
+    """Serve each ``module:Name`` in ``paths``, and the package's modules, as its attributes, and extend ``__all__``."""
     namespace = vars(sys.modules[package])
     path_of = {path.partition(":")[2]: path for path in paths}
+    namespace["__all__"] = sorted({*namespace["__all__"], *path_of})
 
     def import_attribute(name: str) -> Any:
         if name in path_of:

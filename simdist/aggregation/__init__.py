@@ -12,48 +12,26 @@ from simdist.aggregation.context import ReductionContext
 from simdist.registry import export_lazily
 
 if TYPE_CHECKING:
-    from simdist.aggregation.centred_clipping import CentredClipping
-    from simdist.aggregation.coordinatewise import MeanAroundMedian, Median, TrimmedMean
-    from simdist.aggregation.demo import DeMo
-    from simdist.aggregation.ef21 import EF21
-    from simdist.aggregation.error_feedback import ErrorFeedback
-    from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
-    from simdist.aggregation.geometric_median import GeometricMedian
-    from simdist.aggregation.grouped import Grouped
-    from simdist.aggregation.krum import Krum
-    from simdist.aggregation.majority_vote import MajorityVote
-    from simdist.aggregation.nearest_neighbor_mixing import NearestNeighborMixing
-    from simdist.aggregation.powersgd import PowerSGD
-    from simdist.aggregation.sparseloco import SparseLoCo
-    from simdist.aggregation.stacked_vectors import aggregate_vectors
-    from simdist.aggregation.touched_rows import TouchedRows
+    from simdist.aggregation.centred_clipping import CentredClipping as CentredClipping
+    from simdist.aggregation.coordinatewise import MeanAroundMedian as MeanAroundMedian
+    from simdist.aggregation.coordinatewise import Median as Median
+    from simdist.aggregation.coordinatewise import TrimmedMean as TrimmedMean
+    from simdist.aggregation.demo import DeMo as DeMo
+    from simdist.aggregation.ef21 import EF21 as EF21
+    from simdist.aggregation.error_feedback import ErrorFeedback as ErrorFeedback
+    from simdist.aggregation.gathered_gradients import FullGradientAggregator as FullGradientAggregator
+    from simdist.aggregation.gathered_gradients import Members as Members
+    from simdist.aggregation.geometric_median import GeometricMedian as GeometricMedian
+    from simdist.aggregation.grouped import Grouped as Grouped
+    from simdist.aggregation.krum import Krum as Krum
+    from simdist.aggregation.majority_vote import MajorityVote as MajorityVote
+    from simdist.aggregation.nearest_neighbor_mixing import NearestNeighborMixing as NearestNeighborMixing
+    from simdist.aggregation.powersgd import PowerSGD as PowerSGD
+    from simdist.aggregation.sparseloco import SparseLoCo as SparseLoCo
+    from simdist.aggregation.stacked_vectors import aggregate_vectors as aggregate_vectors
+    from simdist.aggregation.touched_rows import TouchedRows as TouchedRows
 
-__all__ = [
-    "EF21",
-    "Aggregation",
-    "CentredClipping",
-    "Compression",
-    "DeMo",
-    "ErrorFeedback",
-    "FullGradientAggregator",
-    "GeometricMedian",
-    "Grouped",
-    "Krum",
-    "MajorityVote",
-    "MeanAroundMedian",
-    "Median",
-    "Members",
-    "NearestNeighborMixing",
-    "PowerSGD",
-    "ReductionContext",
-    "SignFlip",
-    "SparseLoCo",
-    "Tensors",
-    "TouchedRows",
-    "TrimmedMean",
-    "aggregate_vectors",
-    "compressions",
-]
+__all__ = ["Aggregation", "Compression", "ReductionContext", "SignFlip", "Tensors", "compressions"]
 
 _METHODS = {
     "centred_clipping": "simdist.aggregation.centred_clipping:CentredClipping",

@@ -14,45 +14,30 @@ from simdist.registry import export_lazily
 from simdist.units import Rate
 
 if TYPE_CHECKING:
-    from simdist.network.builtin_topologies.client_server import ClientServer
-    from simdist.network.builtin_topologies.dragonfly import Dragonfly
-    from simdist.network.builtin_topologies.fat_tree import FatTree
-    from simdist.network.builtin_topologies.from_file import FromFile
-    from simdist.network.builtin_topologies.full_mesh import FullMesh
-    from simdist.network.builtin_topologies.line import Line
-    from simdist.network.builtin_topologies.rail_optimised import RailOptimised
-    from simdist.network.builtin_topologies.random_geometric import RandomGeometric
-    from simdist.network.builtin_topologies.ring import Ring
-    from simdist.network.builtin_topologies.sites import Sites
-    from simdist.network.builtin_topologies.star import Star
-    from simdist.network.builtin_topologies.torus import Torus
-    from simdist.network.builtin_topologies.tree import Tree
-    from simdist.network.builtin_topologies.two_level import TwoLevel
-    from simdist.network.builtin_topologies.wan import Wan
+    from simdist.network.builtin_topologies.client_server import ClientServer as ClientServer
+    from simdist.network.builtin_topologies.dragonfly import Dragonfly as Dragonfly
+    from simdist.network.builtin_topologies.fat_tree import FatTree as FatTree
+    from simdist.network.builtin_topologies.from_file import FromFile as FromFile
+    from simdist.network.builtin_topologies.full_mesh import FullMesh as FullMesh
+    from simdist.network.builtin_topologies.line import Line as Line
+    from simdist.network.builtin_topologies.rail_optimised import RailOptimised as RailOptimised
+    from simdist.network.builtin_topologies.random_geometric import RandomGeometric as RandomGeometric
+    from simdist.network.builtin_topologies.ring import Ring as Ring
+    from simdist.network.builtin_topologies.sites import Sites as Sites
+    from simdist.network.builtin_topologies.star import Star as Star
+    from simdist.network.builtin_topologies.torus import Torus as Torus
+    from simdist.network.builtin_topologies.tree import Tree as Tree
+    from simdist.network.builtin_topologies.two_level import TwoLevel as TwoLevel
+    from simdist.network.builtin_topologies.wan import Wan as Wan
 
 __all__ = [
-    "ClientServer",
-    "Dragonfly",
-    "FatTree",
     "FlowSimulator",
-    "FromFile",
-    "FullMesh",
-    "Line",
     "LinkSettings",
     "Network",
-    "RailOptimised",
-    "RandomGeometric",
     "Rate",
-    "Ring",
     "Route",
     "Sharing",
-    "Sites",
-    "Star",
     "Topology",
-    "Torus",
-    "Tree",
-    "TwoLevel",
-    "Wan",
     "add_link",
     "drain",
     "max_min_rates",

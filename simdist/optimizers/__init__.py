@@ -10,65 +10,32 @@ from simdist.optimizers.param_groups import Assignment, stacks
 from simdist.registry import export_lazily
 
 if TYPE_CHECKING:
-    from simdist.optimizers.ada_orth_dion import AdaOrthDion
-    from simdist.optimizers.adadion import AdaDionV1, AdaDionV2
-    from simdist.optimizers.adadion_v3 import AdaDionV3
-    from simdist.optimizers.adamw import AdamW
-    from simdist.optimizers.dion import Dion
-    from simdist.optimizers.dion2 import Dion2
-    from simdist.optimizers.dion3 import Dion3
-    from simdist.optimizers.dog import DoG
-    from simdist.optimizers.ef21_muon import EF21Muon
-    from simdist.optimizers.frugal import Frugal
-    from simdist.optimizers.grouped_adamw import GroupedAdamW
-    from simdist.optimizers.lion import Lion
-    from simdist.optimizers.muon import Muon
-    from simdist.optimizers.muon_bp import MuonBP
-    from simdist.optimizers.nadam import NAdam
-    from simdist.optimizers.normuon import NorMuon
-    from simdist.optimizers.numuon import NuMuon
-    from simdist.optimizers.onebit_adam import OneBitAdam
-    from simdist.optimizers.orth_dion import OrthDion
-    from simdist.optimizers.sam import SAM
-    from simdist.optimizers.sgd import SGD
-    from simdist.optimizers.signum import Signum
-    from simdist.optimizers.swan import SWAN
+    from simdist.optimizers.ada_orth_dion import AdaOrthDion as AdaOrthDion
+    from simdist.optimizers.adadion import AdaDionV1 as AdaDionV1
+    from simdist.optimizers.adadion import AdaDionV2 as AdaDionV2
+    from simdist.optimizers.adadion_v3 import AdaDionV3 as AdaDionV3
+    from simdist.optimizers.adamw import AdamW as AdamW
+    from simdist.optimizers.dion import Dion as Dion
+    from simdist.optimizers.dion2 import Dion2 as Dion2
+    from simdist.optimizers.dion3 import Dion3 as Dion3
+    from simdist.optimizers.dog import DoG as DoG
+    from simdist.optimizers.ef21_muon import EF21Muon as EF21Muon
+    from simdist.optimizers.frugal import Frugal as Frugal
+    from simdist.optimizers.grouped_adamw import GroupedAdamW as GroupedAdamW
+    from simdist.optimizers.lion import Lion as Lion
+    from simdist.optimizers.muon import Muon as Muon
+    from simdist.optimizers.muon_bp import MuonBP as MuonBP
+    from simdist.optimizers.nadam import NAdam as NAdam
+    from simdist.optimizers.normuon import NorMuon as NorMuon
+    from simdist.optimizers.numuon import NuMuon as NuMuon
+    from simdist.optimizers.onebit_adam import OneBitAdam as OneBitAdam
+    from simdist.optimizers.orth_dion import OrthDion as OrthDion
+    from simdist.optimizers.sam import SAM as SAM
+    from simdist.optimizers.sgd import SGD as SGD
+    from simdist.optimizers.signum import Signum as Signum
+    from simdist.optimizers.swan import SWAN as SWAN
 
-__all__ = [
-    "SAM",
-    "SGD",
-    "SWAN",
-    "AdaDionV1",
-    "AdaDionV2",
-    "AdaDionV3",
-    "AdaOrthDion",
-    "AdamW",
-    "Assignment",
-    "Closure",
-    "Decay",
-    "Dion",
-    "Dion2",
-    "Dion3",
-    "DoG",
-    "EF21Muon",
-    "Frugal",
-    "GroupedAdamW",
-    "Lion",
-    "MeshShape",
-    "Muon",
-    "MuonBP",
-    "NAdam",
-    "NorMuon",
-    "NuMuon",
-    "OneBitAdam",
-    "OrthDion",
-    "Rule",
-    "Signum",
-    "Stack",
-    "StepInputs",
-    "optimizers",
-    "stacks",
-]
+__all__ = ["Assignment", "Closure", "Decay", "MeshShape", "Rule", "Stack", "StepInputs", "optimizers", "stacks"]
 
 _METHODS = {
     "adamw": "simdist.optimizers.adamw:AdamW",

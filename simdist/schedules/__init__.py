@@ -16,117 +16,71 @@ from simdist.registry import export_lazily
 from simdist.schedules.schedule import Conflicts, Schedule, schedules
 
 if TYPE_CHECKING:
-    from simdist.schedules.adadagrad import AdAdaGrad
-    from simdist.schedules.async_server import AsyncServer
-    from simdist.schedules.decentralized.dadao import DADAO
-    from simdist.schedules.decentralized.dfedsam import DFedSAM
-    from simdist.schedules.decentralized.gossip import Gossip
-    from simdist.schedules.decentralized.modest import MoDeST
-    from simdist.schedules.decentralized.noloco import NoLoCo
-    from simdist.schedules.decentralized.single_merge import SingleMerge
-    from simdist.schedules.every_step import EveryStep
-    from simdist.schedules.federated.base import ClientResult, ClientState, FederatedProgram, FederatedSchedule
-    from simdist.schedules.federated.delta_sgd import DeltaSGD
-    from simdist.schedules.federated.examples import ClientExamples
-    from simdist.schedules.federated.fedavg import FedAvg
-    from simdist.schedules.federated.fedprox import FedProx
-    from simdist.schedules.federated.fedspeed import FedSpeed
-    from simdist.schedules.federated.fedsvd import FedSVD
-    from simdist.schedules.federated.fedzip import FedZip
-    from simdist.schedules.federated.sampling import ClientPool
-    from simdist.schedules.federated.scaffold import Scaffold
-    from simdist.schedules.federated.split_learning import SplitLearning
-    from simdist.schedules.local.async_local_sgd import AsyncLocalSGD
-    from simdist.schedules.local.async_nesterov import DelayedNesterov
-    from simdist.schedules.local.base import LocalProgram, LocalSchedule
-    from simdist.schedules.local.des_loc import DesLoc
-    from simdist.schedules.local.diloco import DiLoCo
-    from simdist.schedules.local.dipaco import DiPaCo
-    from simdist.schedules.local.local_sgd import LocalSGD
-    from simdist.schedules.local.lookahead import Lookahead
-    from simdist.schedules.local.membership import Membership
-    from simdist.schedules.local.mt_dao import MTDAO
-    from simdist.schedules.local.muloco import MuLoCo
-    from simdist.schedules.local.qsr import QSR
-    from simdist.schedules.local.savic import SAVIC
-    from simdist.schedules.local.slowmo import SlowMo
-    from simdist.schedules.local.sparseloco import SparseLoCo
-    from simdist.schedules.local.sparta import SPARTA
-    from simdist.schedules.local.streaming_diloco import StreamingDiLoCo
-    from simdist.schedules.pipeline.async_mesh import AsyncMesh
-    from simdist.schedules.pipeline.asynchronous import AsyncPipeline
-    from simdist.schedules.pipeline.boundary_attacks import AttackKind, BoundaryAttack
-    from simdist.schedules.pipeline.sentinel import Sentinel
-    from simdist.schedules.pipeline.subspace import Subspace
-    from simdist.schedules.pipeline.synchronous import Pipeline
-    from simdist.schedules.pipeline.upm import UPM
-    from simdist.schedules.robust.gradient_coding import GradientCoding, SequentialCoding
-    from simdist.schedules.robust.monna import MoNNA
+    from simdist.schedules.adadagrad import AdAdaGrad as AdAdaGrad
+    from simdist.schedules.async_server import AsyncServer as AsyncServer
+    from simdist.schedules.decentralized.dadao import DADAO as DADAO
+    from simdist.schedules.decentralized.dfedsam import DFedSAM as DFedSAM
+    from simdist.schedules.decentralized.gossip import Gossip as Gossip
+    from simdist.schedules.decentralized.modest import MoDeST as MoDeST
+    from simdist.schedules.decentralized.noloco import NoLoCo as NoLoCo
+    from simdist.schedules.decentralized.single_merge import SingleMerge as SingleMerge
+    from simdist.schedules.every_step import EveryStep as EveryStep
+    from simdist.schedules.federated.base import ClientResult as ClientResult
+    from simdist.schedules.federated.base import ClientState as ClientState
+    from simdist.schedules.federated.base import FederatedProgram as FederatedProgram
+    from simdist.schedules.federated.base import FederatedSchedule as FederatedSchedule
+    from simdist.schedules.federated.delta_sgd import DeltaSGD as DeltaSGD
+    from simdist.schedules.federated.examples import ClientExamples as ClientExamples
+    from simdist.schedules.federated.fedavg import FedAvg as FedAvg
+    from simdist.schedules.federated.fedprox import FedProx as FedProx
+    from simdist.schedules.federated.fedspeed import FedSpeed as FedSpeed
+    from simdist.schedules.federated.fedsvd import FedSVD as FedSVD
+    from simdist.schedules.federated.fedzip import FedZip as FedZip
+    from simdist.schedules.federated.sampling import ClientPool as ClientPool
+    from simdist.schedules.federated.scaffold import Scaffold as Scaffold
+    from simdist.schedules.federated.split_learning import SplitLearning as SplitLearning
+    from simdist.schedules.local.async_local_sgd import AsyncLocalSGD as AsyncLocalSGD
+    from simdist.schedules.local.async_nesterov import DelayedNesterov as DelayedNesterov
+    from simdist.schedules.local.base import LocalProgram as LocalProgram
+    from simdist.schedules.local.base import LocalSchedule as LocalSchedule
+    from simdist.schedules.local.des_loc import DesLoc as DesLoc
+    from simdist.schedules.local.diloco import DiLoCo as DiLoCo
+    from simdist.schedules.local.dipaco import DiPaCo as DiPaCo
+    from simdist.schedules.local.local_sgd import LocalSGD as LocalSGD
+    from simdist.schedules.local.lookahead import Lookahead as Lookahead
+    from simdist.schedules.local.membership import Membership as Membership
+    from simdist.schedules.local.mt_dao import MTDAO as MTDAO
+    from simdist.schedules.local.muloco import MuLoCo as MuLoCo
+    from simdist.schedules.local.qsr import QSR as QSR
+    from simdist.schedules.local.savic import SAVIC as SAVIC
+    from simdist.schedules.local.slowmo import SlowMo as SlowMo
+    from simdist.schedules.local.sparseloco import SparseLoCo as SparseLoCo
+    from simdist.schedules.local.sparta import SPARTA as SPARTA
+    from simdist.schedules.local.streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
+    from simdist.schedules.pipeline.async_mesh import AsyncMesh as AsyncMesh
+    from simdist.schedules.pipeline.asynchronous import AsyncPipeline as AsyncPipeline
+    from simdist.schedules.pipeline.boundary_attacks import AttackKind as AttackKind
+    from simdist.schedules.pipeline.boundary_attacks import BoundaryAttack as BoundaryAttack
+    from simdist.schedules.pipeline.sentinel import Sentinel as Sentinel
+    from simdist.schedules.pipeline.subspace import Subspace as Subspace
+    from simdist.schedules.pipeline.synchronous import Pipeline as Pipeline
+    from simdist.schedules.pipeline.upm import UPM as UPM
+    from simdist.schedules.robust.gradient_coding import GradientCoding as GradientCoding
+    from simdist.schedules.robust.gradient_coding import SequentialCoding as SequentialCoding
+    from simdist.schedules.robust.monna import MoNNA as MoNNA
 
 __all__ = [
-    "DADAO",
-    "MTDAO",
-    "QSR",
-    "SAVIC",
-    "SPARTA",
-    "UPM",
-    "AdAdaGrad",
-    "AsyncLocalSGD",
-    "AsyncMesh",
-    "AsyncPipeline",
-    "AsyncServer",
-    "AttackKind",
-    "BoundaryAttack",
-    "ClientExamples",
-    "ClientPool",
-    "ClientResult",
-    "ClientState",
     "Conflicts",
-    "DFedSAM",
-    "DelayedNesterov",
-    "DeltaSGD",
-    "DesLoc",
-    "DiLoCo",
-    "DiPaCo",
-    "EveryStep",
-    "FedAvg",
-    "FedProx",
-    "FedSVD",
-    "FedSpeed",
-    "FedZip",
-    "FederatedProgram",
-    "FederatedSchedule",
-    "Gossip",
-    "GradientCoding",
     "GradientTransform",
     "InputPerturbation",
     "Job",
     "LearningRate",
-    "LocalProgram",
-    "LocalSGD",
-    "LocalSchedule",
-    "Lookahead",
-    "Membership",
-    "MoDeST",
-    "MoNNA",
-    "MuLoCo",
-    "NoLoCo",
     "Outer",
     "OuterLoopState",
-    "Pipeline",
     "Program",
     "Replica",
     "Report",
-    "Scaffold",
     "Schedule",
-    "Sentinel",
-    "SequentialCoding",
-    "SingleMerge",
-    "SlowMo",
-    "SparseLoCo",
-    "SplitLearning",
-    "StreamingDiLoCo",
-    "Subspace",
     "charge_elementwise",
     "compute_norm",
     "schedules",

@@ -7,30 +7,15 @@ from simdist.workloads.partition import Partition
 from simdist.workloads.workload import ParamSpec, Role, Task, Unit, Workload, workloads
 
 if TYPE_CHECKING:
-    from simdist.workloads.byte_gpt import ByteGPT
-    from simdist.workloads.decoder import Decoder
-    from simdist.workloads.digits import Digits
-    from simdist.workloads.lora import LoRA
-    from simdist.workloads.synthetic_regression import Teacher
-    from simdist.workloads.transformers import Transformers
-    from simdist.workloads.user_module import ModuleWorkload
+    from simdist.workloads.byte_gpt import ByteGPT as ByteGPT
+    from simdist.workloads.decoder import Decoder as Decoder
+    from simdist.workloads.digits import Digits as Digits
+    from simdist.workloads.lora import LoRA as LoRA
+    from simdist.workloads.synthetic_regression import Teacher as Teacher
+    from simdist.workloads.transformers import Transformers as Transformers
+    from simdist.workloads.user_module import ModuleWorkload as ModuleWorkload
 
-__all__ = [
-    "ByteGPT",
-    "Decoder",
-    "Digits",
-    "LoRA",
-    "ModuleWorkload",
-    "ParamSpec",
-    "Partition",
-    "Role",
-    "Task",
-    "Teacher",
-    "Transformers",
-    "Unit",
-    "Workload",
-    "workloads",
-]
+__all__ = ["ParamSpec", "Partition", "Role", "Task", "Unit", "Workload", "workloads"]
 
 _WORKLOADS = {
     "byte_gpt": "simdist.workloads.byte_gpt:ByteGPT",
