@@ -12,6 +12,7 @@ from simdist.network.bottleneck_links import scale_rates
 from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.core import plan as estimate_run
 from simdist.planner.memory_fit import change_plan
+from simdist.planner.model_scenarios import select_schedule
 from simdist.registry import format_call, parse_call
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
@@ -90,7 +91,13 @@ def _list_smaller_shard_groups(scenario: Scenario) -> Iterator[dict[str, Any]]:
     if groups > 1 and not remainder and mesh.shards % groups == 0:
         shards = mesh.shards // groups
         experts = {"mesh.experts": math.gcd(mesh.experts, shards)} if shards % mesh.experts else {}
-        yield {"mesh.replicas": mesh.replicas * groups, "mesh.shards": shards, **experts}
+        sizes = {"mesh.replicas": mesh.replicas * groups, "mesh.shards": shards, **experts}
+        # A plan with these sizes would select this schedule by default.
+        replicated = mesh.model_copy(update={"replicas": mesh.replicas * groups})
+        schedule = select_schedule(scenario.model_copy(update={"mesh": replicated}), ())
+        if schedule.pop("overlap", None) and scenario.overlap.policy == "fsdp":
+            schedule["overlap.policy"] = "dataflow"
+        yield sizes | schedule
 
 
 def _list_smaller_messages(scenario: Scenario, purpose: str, axis: str) -> Iterator[dict[str, Any]]:
