@@ -100,7 +100,7 @@ class Actor:
         return str(ray.get_runtime_context().get_node_id()), str(ray.util.get_node_ip_address())
 
     @return_failures
-    def open_door(self, ports: str | None, loopback: bool) -> PeerEndpoint:
+    def open_endpoint(self, ports: str | None, loopback: bool) -> PeerEndpoint:
         """Start listening for connections from other actors, and return the endpoint.
 
         Args:
@@ -224,7 +224,7 @@ class ActorGroup:
         if len(self.blocks) == 1:
             return []
         nodes = self.call("node")
-        endpoints: list[PeerEndpoint] = self.call("open_door", ports, len(set(nodes)) == 1)
+        endpoints: list[PeerEndpoint] = self.call("open_endpoint", ports, len(set(nodes)) == 1)
         reject_shared_addresses(endpoints, [address for _, address in nodes])
         return endpoints
 

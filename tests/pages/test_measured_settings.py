@@ -117,7 +117,8 @@ def test_recipe_snippet_trains_as_in_the_study(tmp_path):
     stored = runs[(runs.method == find_best_recipe()) & (runs.seed == 0)].sort_values("steps").iloc[0]
     measured = build_best_recipe()
     scenario = override(apply_recipe_snippet(measured), {"steps": int(stored.steps), "engine": measured.engine})
-    summary = simdist.run(scenario, tmp_path / "run", progress=False).summary
+    run = simdist.run(scenario, tmp_path / "run", progress=False)
     # Another processor rounds differently, which moves the loss about as much as another seed does.
-    assert summary["final_val_loss"] == pytest.approx(stored.val_loss, abs=0.05)
-    assert summary["sent_bytes_total"] == pytest.approx(stored.slow_link_bytes, rel=1e-3)
+    assert run.summary["final_val_loss"] == pytest.approx(stored.val_loss, abs=0.05)
+    # The touched rows vary, and the study stores the mean bytes of the first 25 steps.
+    assert run.steps.sent_bytes_total[24] / 25 == pytest.approx(stored.slow_link_bytes / stored.steps, rel=1e-6)

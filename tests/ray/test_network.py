@@ -64,14 +64,15 @@ from simdist.ray import engine
 
 
 class Impatient(engine.BlockActor):
-    def open_door(self, ports, loopback):
+    def open_endpoint(self, ports, loopback):
         from simdist.engines.ipc import rendezvous
 
         rendezvous.RENDEZVOUS_TIMEOUT_SECONDS = 5
-        return super().open_door(ports, loopback)
+        return super().open_endpoint(ports, loopback)
 
 
-engine.BlockActor = Impatient
+start = engine.ActorGroup.start
+engine.ActorGroup.start = lambda group, _, *arguments: start(group, Impatient, *arguments)
 """
 
 
