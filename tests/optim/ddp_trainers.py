@@ -1,20 +1,21 @@
 """A small Llama in transformers' Trainer, Accelerate and Lightning. Each function returns this rank's losses."""
 
 import lightning
-import torch
 import torch.distributed as dist
 import transformers
 from accelerate import Accelerator
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
-from tests.optim.trainer_checks import BATCH, SAVED_STEP, STEPS, VOCABULARY, compute_loss, draw_batch, load_snippet
-
-
-def make_model():
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
-    return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
+from tests.optim.trainer_checks import (
+    BATCH,
+    SAVED_STEP,
+    STEPS,
+    compute_loss,
+    draw_batch,
+    load_snippet,
+    make_llama,
+)
 
 
 def train_in_trainer(folder, resumes):
@@ -40,7 +41,7 @@ def train_in_trainer(folder, resumes):
         disable_tqdm=True,
     )
     trainer = load_snippet("OrthDionTrainer")(
-        make_model(), arguments, train_dataset=examples, compute_loss_func=record_loss
+        make_llama(), arguments, train_dataset=examples, compute_loss_func=record_loss
     )
     trainer.train(str(folder / f"checkpoint-{SAVED_STEP}") if resumes else None)
     return losses
@@ -48,7 +49,7 @@ def train_in_trainer(folder, resumes):
 
 def train_in_accelerate(folder, resumes):
     accelerator = Accelerator(cpu=True)
-    model, optimizer = load_snippet("prepare")(accelerator, make_model())
+    model, optimizer = load_snippet("prepare")(accelerator, make_llama())
     if resumes:
         accelerator.load_state(folder)
     losses = []
@@ -71,7 +72,7 @@ def train_in_lightning(folder, resumes):
         def __init__(self):
             super().__init__()
             # The parameters keep their names, which key the random streams.
-            llama = make_model()
+            llama = make_llama()
             self.model = llama.model
             self.lm_head = llama.lm_head
 

@@ -9,11 +9,12 @@ import torch
 import simdist
 from tests.optim import trainer_checks
 from tests.optim.torchrun import run_torchrun
-from tests.optim.trainer_checks import BATCH, SAVED_STEP, STEPS, compute_loss, make_data
+from tests.optim.trainer_checks import BATCH, SAVED_STEP, STEPS, compute_loss, make_data, make_llama
 from tests.pages.measured_settings import apply_torchrun_snippet
 
 pytestmark = pytest.mark.slow
 
+DDP_TRAINERS = ["transformers", "accelerate", "lightning"]
 #: What a trainer sends in a step for its own metrics and checkpoints.
 TRAINERS_OWN_BYTES = 100
 
@@ -46,11 +47,10 @@ def check_trainer(ranks, name, run):
 @pytest.fixture(scope="module")
 def ddp_ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("trainers")
-    module = import_module("tests.optim.ddp_trainers")
-    return train_on_ranks(folder, 2, "ddp_trainers", *module.TRAINERS), run_scenario(folder, module.make_model, 1)
+    return train_on_ranks(folder, 2, "ddp_trainers", *DDP_TRAINERS), run_scenario(folder, make_llama, 1)
 
 
-@pytest.mark.parametrize("name", ["transformers", "accelerate", "lightning"])
+@pytest.mark.parametrize("name", DDP_TRAINERS)
 def test_trainer_that_wraps_the_model_in_ddp(ddp_ranks, name):
     ranks, run = ddp_ranks
     check_trainer(ranks, name, run)

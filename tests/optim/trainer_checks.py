@@ -33,6 +33,14 @@ def load_snippet(name):
     return namespace[name]
 
 
+def make_llama():
+    import transformers
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
+
+
 def make_data():
     tokens = torch.randint(VOCABULARY, (100, 9), generator=torch.Generator().manual_seed(0))
     return TensorDataset(tokens[:, :-1], tokens[:, 1:])

@@ -197,7 +197,7 @@ def test_a_node_that_is_long_in_making_its_program_is_no_closed_path() -> None:
     """As all blocks have met before any makes its own."""
     mesh, blocks = MeshShape(2, 1), [range(1), range(1, 2)]
     actors = [BlockActor(me, blocks, mesh, 1, StackingMode()) for me in range(2)]
-    endpoints = [actor.open_door(None, loopback=True) for actor in actors]
+    endpoints = [actor.open_endpoint(None, loopback=True) for actor in actors]
 
     def start(me: int) -> object:
         def make() -> Asked:
