@@ -69,7 +69,7 @@ def test_index_lists_every_page() -> None:
 def test_readme_lists_the_manual_in_order() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert MANUAL
-    assert re.findall(r"(?m)^\| \[.*\]\(docs/(\w+\.md)\)", readme) == MANUAL
+    assert re.findall(r"\]\(docs/(\w+\.md)\)", readme.partition("## Documentation")[2]) == MANUAL
 
 
 @pytest.mark.parametrize("page", MANUAL)

@@ -172,9 +172,9 @@ def test_replicas_are_compressed_only_where_strictly_smaller() -> None:
 def test_bad_ranks_are_refused_with_advice() -> None:
     with pytest.raises(InputError, match=r"rank 6.*'d' .*5 x 9.*at most 5.*rank_fraction"):
         stacks(OrthDion(lr=0.1, rank=6), PARAMETERS, MeshShape(1, 2))
-    for both in ({}, {"rank": 2, "rank_fraction": 0.5}):
-        with pytest.raises(ValueError, match=r"(neither|both) .*rank_fraction.*rank=16"):
-            Dion(lr=0.1, **both)
+    for ranks, advice in (({}, "rank=16"), ({"rank": 2, "rank_fraction": 0.5}, "rank=null")):
+        with pytest.raises(ValueError, match=f"rank_fraction.*{advice}"):
+            Dion(lr=0.1, **ranks)
     with pytest.raises(ValueError, match="above 0"):
         Dion(lr=0.1, rank_fraction=0.0)
 

@@ -174,7 +174,7 @@ CLAIMS = [
         studies.LOW_RANK,
         partial(build_tuned_method, studies.small, "small", studies.LOW_RANK),
         apply_momentum_form,
-        {"optimizer.form": "the study spells out the settings that it stands for"},
+        {},
     ),
     *list_script_claims(bandwidth_vs_convergence, studies.large, "alone", bandwidth_vs_convergence.BEST, ONE_HOP),
     *list_script_claims(

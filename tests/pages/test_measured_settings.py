@@ -39,6 +39,8 @@ def find_differences(presented, measured):
     first = flatten(presented.to_dict())
     second = flatten(measured.to_dict())
     pairs = {key: (first.get(key), second.get(key)) for key in first | second if not is_within(key, NOT_TRAINING)}
+    if first["optimizer.name"] == "orth_dion":  # its form only abbreviates other settings
+        pairs.pop("optimizer.form", None)
     return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
 
 
