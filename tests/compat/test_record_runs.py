@@ -24,7 +24,7 @@ def test_relabeled_records_are_recognized_unless_edited(edit, tmp_path):
     data = read(write(tmp_path / "data.jsonl", rows), TEMPLATE + "{{ '$' if not add_generation_prompt }}")
     (tmp_path / "environment.json").touch()
     assert data.sha256() != ENVIRONMENT["data_sha256"]
-    assert (explain_old_hash(tmp_path, {}, SimpleNamespace(_data=data), ENVIRONMENT) is None) == bool(edit)
+    assert (explain_old_hash(tmp_path, {}, SimpleNamespace(batches=data), ENVIRONMENT) is None) == bool(edit)
 
 
 @pytest.mark.parametrize(("case", "pinned"), [("lora-chat", {"workload.average_tokens": False}), ("folder-width", {})])

@@ -21,7 +21,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.loading import load_scenario, override
 from simdist.workloads.presets import presets
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 TIMES = ["simulated_seconds", "compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds"]
 
 #: a decoder with everything that large ones have, and one as GPT-2 is
