@@ -74,7 +74,7 @@ def linearize(runs: pd.DataFrame) -> Iterator[LinearRun]:
             planned = plan(scenario, cache)
         except InputError:  # too large to plan
             continue
-        slower = cache.replay(planned._recorded, override(scenario, {"compute.scale": 1.1})).step_seconds
+        slower = cache.replay(planned.recorded_steps, override(scenario, {"compute.scale": 1.1})).step_seconds
         passes = Counter[ComputeOp]()
         for wave, count in count_waves(planned.ops):
             for op in wave:
