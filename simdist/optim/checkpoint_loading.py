@@ -89,12 +89,16 @@ def select_entries(
                     _check_filled(stack, name, entry)
                 per_rank += [*select_rank_keys(entry).values(), *(entry.get(field.name) for field in residuals)]
                 is_count_assumed |= origin is None and any(one.averages and one.key in entry for one in residuals)
+    compressed: list[Any] = []
     if encoding is not None:
         for param, entry in encoding.select_state(targets, saved, origin in (None, own)).items():
             selected[param] |= deepcopy(entry)
             # Without an origin, the checkpoint may have had no compressor, which then starts afresh.
-            per_rank += [] if origin is None else select_rank_keys(entry).values()
-    if exported is not None and origin != exported.origin and exported.are_untouched(per_rank):
+            compressed += [] if origin is None else select_rank_keys(entry).values()
+    # A broadcast to other shards fills the rule's residuals, but not the compressor's, whose keys name the shard.
+    is_resharded = origin is not None and origin.replicas > 1 and origin.shards != own.shards
+    required = [per_rank + compressed, compressed if is_resharded else []]
+    if exported is not None and origin != exported.origin and any(map(exported.are_untouched, required)):
         raise InputError(
             f"got a state without the residuals of rank {own.rank}, such as a full state dict that one rank saved; "
             f"expected those of all ranks. {ONE_FILE_HINT}"

@@ -61,7 +61,7 @@ ROUTES = {
     "broadcast": ("broadcast", False, {"full_state_dict": True, "broadcast_from_rank0": True}),
     "broadcast, consolidated": ("broadcast", True, {"full_state_dict": True, "broadcast_from_rank0": True}),
 }
-QUICK_RUNS = [("4-bit", ("hsdp", "hsdp")), ("orth_dion", ("ddp", "hsdp"))]
+QUICK_RUNS = [("4-bit", ("hsdp", "hsdp")), ("4-bit", ("hsdp", "pairs")), ("orth_dion", ("ddp", "hsdp"))]
 #: Without replicas, there is nothing to compress.
 ALL_RUNS = [run for run in product(RECIPES, MOVES) if "fsdp" not in run[1] or run[0] in ("orth_dion", "torch")]
 
