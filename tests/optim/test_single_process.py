@@ -111,7 +111,9 @@ def test_roles_follow_layer_types_patterns_and_ties():
     roles = list_roles(OrthDion(Net(), **SETTINGS))
     assert {name: role for name, role in roles.items() if role != "vector"} == {
         **dict.fromkeys(["conv.weight", "optional.weight", "hidden.weight"], "matrix"),
-        **{"experts": "stacked", "embed.weight": "embedding", "head.weight": "head"},  # noqa: PIE800
+        "experts": "stacked",
+        "embed.weight": "embedding",
+        "head.weight": "head",
     }
     tied = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 4, bias=False), nn.Linear(4, 5, bias=False))
     tied[2].weight = tied[0].weight

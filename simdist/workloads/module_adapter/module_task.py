@@ -93,7 +93,10 @@ class ModuleTask(Task):
         self.validation: Sequence[Any] = list(enumerate((validation_data or data).validation))
         self.audited = settings.joins
         self.joins = settings.joins
-        self.batches, self._validation_data, self._borrowed, self._seed = data, validation_data, module, seed
+        self.batches = data
+        self._validation_data = validation_data
+        self._borrowed = module
+        self._seed = seed
         self._layout = ParamLayout(module, settings.split)
         self._loss_caller = LossCaller(module, settings.model, settings.loss, settings.target, to_arguments)
         self._find_target = find_target or self._loss_caller.find_target
