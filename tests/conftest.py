@@ -6,7 +6,6 @@ import gc
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import closing
 from functools import cache
 from pathlib import Path
 from unittest import mock
@@ -27,7 +26,7 @@ from hypothesis import settings  # noqa: E402
 from simdist.ray.embedded import stop_embedded, stop_instance  # noqa: E402
 from tests.files.offline_stores import register_offline_stores  # noqa: E402
 from tests.sampling import find_redundant_cases, mark_unsampled_as_slow  # noqa: E402
-from tests.warm_python import WarmPython  # noqa: E402
+from tests.warm_python import WARM_PYTHON, WarmPython  # noqa: E402
 
 torch.set_num_threads(1)
 register_offline_stores()
@@ -102,6 +101,7 @@ def pytest_sessionfinish() -> None:
     if shared := sys.modules.get("tests.ray.shared"):
         shared.end()
     stop_embedded()
+    WARM_PYTHON.close()
 
 
 def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
@@ -120,10 +120,18 @@ def _reuse_parsers() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def warm_python() -> Iterator[WarmPython]:
+def warm_python() -> WarmPython:
     """Runs Python commands in their own processes without importing torch each time."""
-    with closing(WarmPython()) as python:
-        yield python
+    return WARM_PYTHON
+
+
+@pytest.fixture(scope="module")
+def warm_host() -> Iterator[None]:
+    """Forks the host of each launch from ``warm_python``. Not for tests of how a rank's interpreter starts or ends."""
+    from tests.launcher.warm_host import fork_hosts
+
+    with fork_hosts():
+        yield
 
 
 @pytest.fixture(scope="module")

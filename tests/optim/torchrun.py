@@ -2,9 +2,9 @@
 
 import os
 import socket
-import subprocess
 import sys
-from pathlib import Path
+
+from tests.warm_python import WARM_PYTHON
 
 
 def run_torchrun(ranks, script, *arguments):
@@ -12,21 +12,9 @@ def run_torchrun(ranks, script, *arguments):
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     # Forked ranks share the imports, which take most of the time.
-    torchrun = (
-        "import simdist.optim, simdist.scenario, torch._dynamo, torch.distributed.run; torch.distributed.run.main()"
-    )
-    command = [
-        sys.executable,
-        "-c",
-        torchrun,
-        f"--nproc-per-node={ranks}",
-        "--start-method=fork",
-        "--master-addr=127.0.0.1",
-    ]
-    command += [f"--master-port={port}", "--run-path", script, *map(str, arguments)]
-    loopback = "lo0" if sys.platform == "darwin" else "lo"
-    path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": loopback, "PYTHONPATH": path}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    options = [f"--nproc-per-node={ranks}", "--start-method=fork", "--master-addr=127.0.0.1", f"--master-port={port}"]
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
+    torchrun = "from torch.distributed.run import main; main()"
+    done = WARM_PYTHON.run("-c", torchrun, *options, "--run-path", script, *arguments, env=environment)
     assert done.returncode == 0, done.stderr
     return done
