@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterable
 from functools import cache
@@ -26,8 +24,9 @@ from simdist.runs.timing_builders import build_step_simulator
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from tests.launcher import call_table, gloo_script
+from tests.warm_python import WARM_PYTHON
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 #: Three ranks divide none of the model's dimensions, so FSDP2 pads all its shards.
 WORLD = 3
@@ -57,8 +56,7 @@ def called(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     folder = tmp_path_factory.mktemp("gloo")
-    command = [sys.executable, gloo_script.__file__, str(folder), str(WORLD)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    done = WARM_PYTHON.run(gloo_script.__file__, folder, WORLD)
     assert done.returncode == 0, done.stderr
     return read_ranks(folder)
 

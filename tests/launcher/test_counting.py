@@ -11,7 +11,7 @@ from simdist.codecs import payload_bytes
 from simdist.codecs.config import get_cached_codec
 from simdist.errors import ProgramError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 
 @pytest.fixture(scope="module")

@@ -10,6 +10,8 @@ import simdist
 from simdist.errors import ProgramError
 from simdist.launcher.rank.cuda_shim import explain_gpu_failure
 
+pytestmark = pytest.mark.usefixtures("warm_host")
+
 SCRIPTS = Path(__file__).with_name("scripts")
 FEATURES = re.findall(r"^def check_(\w+)", (SCRIPTS / "cuda_features.py").read_text(), re.MULTILINE)
 
@@ -26,7 +28,6 @@ def features(tmp_path_factory):
     return run, [json.loads((folder / f"{rank}.json").read_text()) for rank in range(4)]
 
 
-@pytest.mark.slow
 class TestFeatures:
     @pytest.mark.parametrize("name", FEATURES)
     def test_feature_works_on_every_rank(self, features, name):
@@ -44,7 +45,6 @@ class TestFeatures:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
 def test_the_cuda_branch_records_the_same_steps_as_the_fallback_until_a_cuda_kernel_fails(tmp_path):
     script = SCRIPTS / "cuda_fallback.py"
     fallback = simdist.launch(script, workers=2, out=tmp_path / "cpu", settings={"launch.cuda_available": False})

@@ -10,7 +10,7 @@ import simdist
 from simdist.planner.core import plan
 from simdist.scenario import Scenario
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 SIZES = {"width": 32, "hidden": 48, "vocabulary": 256, "context": 8, "batch": 3, "active_experts": 2}
 #: (experts in a layer, mesh.experts, activation checkpointing) on four ranks.
@@ -25,6 +25,7 @@ def launched(tmp_path_factory):
     return simdist.launch(script, args, workers=4, out=out, settings={"network.collectives": "ring"}).ledger
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("experts", "size", "checkpointing"), LAYOUTS)
 def test_planned_bytes_equal_the_scripts(launched, experts, size, checkpointing):
     scenario = {

@@ -9,12 +9,20 @@ from simdist.results.io.operation_log import read_program
 from tests.launcher.scripts import long_loops
 from tests.launcher.test_shapes_only import list_operations
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 
 @pytest.mark.exhaustive(keep=["ddp"])
 @pytest.mark.parametrize(
-    "styles", ["ddp penalty", "compiled checkpoint reentrant", "fsdp", "counter shrinking", "transformers"]
+    "styles",
+    [
+        "ddp",
+        pytest.param("ddp penalty", marks=pytest.mark.slow),
+        "compiled checkpoint reentrant",
+        "fsdp",
+        "counter shrinking",
+        "transformers",
+    ],
 )
 def test_replays_save_passes_and_change_neither_operations_nor_memory(tmp_path, capfd, styles):
     full, fast = (
@@ -43,6 +51,7 @@ def test_a_change_that_no_signature_shows_is_reported(tmp_path):
     assert any("before step 30 may be wrong" in note and "fast_forward" in note for note in run.summary["notes"])
 
 
+@pytest.mark.slow
 @pytest.mark.exhaustive(keep=["site-packages"])
 @pytest.mark.parametrize("place", ["site-packages", "source"])
 def test_a_rare_repeated_backward_pass_is_counted(tmp_path, capfd, place):

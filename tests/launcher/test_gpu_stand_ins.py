@@ -27,6 +27,8 @@ from simdist.scenario.overrides import override
 from simdist.timing.compute.device_specs import devices
 from simdist.timing.compute.settings import ComputeSettings
 
+pytestmark = pytest.mark.usefixtures("warm_host")
+
 SCRIPTS = Path(__file__).with_name("scripts")
 #: Forward FLOPs of a block of 128 x 128 scores, for two heads of width 8. A sequence has 4 x 4 blocks.
 BLOCK_FLOPS = 2 * 2 * 128**2 * (8 + 8)
@@ -63,7 +65,6 @@ def shapes(tmp_path_factory):
     return run_cases(tmp_path_factory.mktemp("shapes"), "shapes")
 
 
-@pytest.mark.slow
 class TestKernels:
     def test_values_gradients_and_memory_are_right(self, data, shapes):
         errors = [x.error for name, x in (*data.items(), *shapes.items()) if x.error and name != "unsupported_option"]
@@ -131,7 +132,6 @@ def fallbacks(tmp_path_factory):
     return simdist.launch(SCRIPTS / "fallbacks.py", workers=1, out=out, settings={"launch.shapes_only": True})
 
 
-@pytest.mark.slow
 class TestHeadline:
     @pytest.mark.parametrize(
         ("kind", "sentence"),

@@ -7,8 +7,9 @@ import torch
 
 from simdist.engines.collective_ops import pairwise_sum
 from simdist.launcher.arena import Arena
+from simdist.launcher.collectives import name_ranks
 from simdist.launcher.hub import Hub
-from simdist.launcher.protocol import Call, Exit, Reply, StoreRequest, Wait
+from simdist.launcher.protocol import Call, Exit, Reply, StepRecord, StoreRequest, Wait
 
 SIZE = 3
 
@@ -160,3 +161,36 @@ def test_an_exception_of_a_codec_names_the_users_line(monkeypatch):
         call(hub, rank, "all_reduce", detail="SUM", codec="int8")
     line = f"test_hub.py, line {encode.__code__.co_firstlineno + 1}"
     assert all(part in hub.conclude().error for part in ("ValueError: no scale", line))
+
+
+@pytest.mark.parametrize("op", ["all_reduce", "receive"])
+def test_a_rank_stops_waiting_for_one_that_has_reached_max_steps(op):
+    ports = [Port() for _ in range(SIZE)]
+    hub = Hub(ports, 0, lambda record: None, max_steps=2)
+    for rank, steps in enumerate((2, 1, 0)):
+        for step in range(steps):
+            hub.handle(rank, StepRecord(rank, step, (), {}))
+    call(hub, 1, op)
+    call(hub, 2, op)
+    hub.handle(0, Exit(None))
+    assert [port.replies for port in ports] == [[], [], [Reply.STOP]]
+    hub.handle(2, Exit(None))
+    hub.handle(1, Exit(None))
+    assert (ports[1].replies, hub.conclude().error) == ([Reply.STOP], None)
+
+
+def test_unread_messages_and_the_largest_peak_are_reported():
+    hub, _ = start_hub()
+    for number in range(2):
+        call(hub, 1, "send", outputs=(), number=number)
+    for rank in range(SIZE):
+        hub.handle(rank, Exit(None, ("shared",), 10 * rank))
+    assert hub.conclude()[:3] == (None, ("shared", "2 messages were sent but never received"), 20)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "name"),
+    [([1], "rank 1"), ([1, 2, 3], "ranks 1, 2, 3"), ([2, 3, 4, 5], "ranks 2 to 5"), ([0, 2, 3, 4], "ranks 0, 2, 3, 4")],
+)
+def test_only_long_runs_of_ranks_are_abbreviated(ranks, name):
+    assert name_ranks(ranks) == name

@@ -7,7 +7,7 @@ import pytest
 import simdist
 from tests.launcher import move_table
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 EXPECTED = {**move_table.MOVES, **move_table.CUDA_MOVES}
 
 

@@ -1,4 +1,4 @@
-"""A rank starts and ends as a Python process does, and a script may start its own ranks."""
+"""A rank starts and ends as a Python process does."""
 
 import gzip
 import json
@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 import simdist
-from simdist.errors import ProgramError
-from tests.launcher.test_scripts import SCRIPTS, sum_bytes
+from tests.launcher.test_scripts import SCRIPTS
 
 pytestmark = pytest.mark.slow
 
@@ -72,32 +71,3 @@ def test_ranks_import_what_python_would(monkeypatch, capfd):
     assert capfd.readouterr().out == subprocess.check_output([sys.executable, "train.py"], text=True)
     assert not run.summary["has_steps"]
     assert any("end_step=True" in note for note in run.summary["notes"])
-
-
-@pytest.mark.parametrize(("workers", "method"), [(2, "spawn"), (1, "fork")])
-def test_spawned_processes_become_the_ranks(workers, method):
-    run = simdist.launch(SCRIPTS / "spawning.py", ["parent", method], workers=workers)
-    assert (run.summary["workers"], run.summary["steps"]) == (2, 6)
-    assert sum_bytes(run.ledger, purpose="grad_reduce") == 6 * 2 * 4 * 16 * 16
-    assert run.retime({"network.bandwidth": "1Mbit/s"})[0].summary["step_seconds"] > run.summary["step_seconds"]
-
-
-@pytest.mark.limit(2)
-@pytest.mark.parametrize(
-    ("args", "options", "pattern"),
-    [
-        (["raise", "fork"], {"workers": 2}, "rank 1 raised ValueError: bad batch"),
-        (["fork"], {"workers": 3}, "--workers: got 3.* 2"),
-        (["again", "fork"], {"workers": 2, "settings": {"launch.spawn": False}}, "launch.spawn=true"),
-    ],
-)
-def test_a_failed_spawn_names_its_cause(args, options, pattern):
-    with pytest.raises(ProgramError, match=pattern):
-        simdist.launch(SCRIPTS / "spawning.py", ["parent", *args], **options)
-
-
-def test_training_in_a_subprocess_is_an_error():
-    Path("worker.py").write_text("")
-    Path("train.py").write_text("import subprocess, sys\nsubprocess.run([sys.executable, 'worker.py'])")
-    with pytest.raises(ProgramError, match="ran python"):
-        simdist.launch("train.py", workers=1)

@@ -13,6 +13,8 @@ from simdist.commands.cli import app
 from simdist.errors import InputError, ProgramError
 from simdist.results.io.step_columns import TIME_COLUMNS
 
+pytestmark = pytest.mark.usefixtures("warm_host")
+
 SCRIPTS = Path(__file__).with_name("scripts")
 NETWORK = {"network.bandwidth": "8Mbit/s", "network.latency": 0, "network.collectives": "ring"}
 DEVICE = {"compute": {"device": "custom", "peak_flops": 1e9, "mfu": 1.0}}
@@ -42,7 +44,6 @@ def collectives(tmp_path_factory):
     return simdist.load(folder / "run")
 
 
-@pytest.mark.slow
 class TestCollectives:
     def test_ranks_get_torchruns_environment_and_their_own_random_numbers(self, collectives):
         seen = [json.loads((collectives.folder.parent / f"rank{rank}.json").read_text()) for rank in range(4)]
@@ -89,7 +90,6 @@ def training(tmp_path_factory):
     return launch_training(tmp_path_factory.mktemp("training"), **NETWORK)
 
 
-@pytest.mark.slow
 class TestTraining:
     """The script runs four steps each of: plain, DDP, PowerSGD, FSDP2, mixed precision, HSDP, TP and a pipeline."""
 
@@ -126,6 +126,7 @@ class TestTraining:
         steps = json.loads((training.folder / "program.json").read_text())["workers"][0]["steps"]
         assert steps[13] == steps[14]
 
+    @pytest.mark.slow
     def test_retiming_equals_a_fresh_launch_on_one_core(self, training, tmp_path):
         other = {"network.bandwidth": "1Mbit/s", "network.latency": "1ms", "network.collectives": "gloo"}
         cores = os.sched_getaffinity(0)
@@ -142,7 +143,6 @@ class TestTraining:
         assert retimed.summary["simulated_seconds"] == pytest.approx(fresh.summary["simulated_seconds"], rel=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "pattern"),
     [

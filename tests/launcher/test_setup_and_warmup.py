@@ -16,7 +16,7 @@ from tests.runs.resumed_runs import call
 
 __all__ = ["call"]  # a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 GRADIENT = 4 * validated_ddp.WIDTH**2
 FACTORS = 2 * 4 * validated_ddp.WIDTH * validated_ddp.RANK

@@ -17,8 +17,9 @@ import simdist
 from simdist.errors import ProgramError
 from simdist.launcher.driver import files
 from simdist.launcher.file_protection.native_writers import MAX_COPIED_BYTES
-from simdist.launcher.file_protection.overlay_changes import OverlayChanges
 from simdist.launcher.file_protection.overlays import OPT_OUT
+
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 SCRIPTS = Path(__file__).with_name("scripts")
 TABLE = runpy.run_path(str(SCRIPTS / "file_writers.py"))
@@ -62,7 +63,6 @@ def launch(request, tmp_path_factory):
     )
 
 
-@pytest.mark.slow
 class TestLaunch:
     def test_libraries_change_nothing_and_the_note_names_their_files(self, launch):
         assert WRITERS.keys() - launch.unchanged == set()
@@ -121,15 +121,3 @@ def test_overlays_cover_other_mounts_owners_and_odd_names(user):
     new = {name: text for name, (text, _) in result["after"].items() if name not in result["before"]}
     expected = {name.replace("/file", "/new"): "new" for name in result["before"] if name.endswith("/file")}
     assert new == expected | {"home/blob": "done"}
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="overlays need Linux")
-def test_a_new_file_does_not_replace_one_that_has_appeared_since(tmp_path):
-    for name in ("upper", "real"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "upper/file").write_text("placeholder")
-    changes = OverlayChanges({str(tmp_path / "real"): str(tmp_path / "upper")}, [], "")
-    (tmp_path / "real/file").write_text("real")
-    changes.create_new_files()
-    assert (tmp_path / "real/file").read_text() == "real"
-    assert changes.spared == [str(tmp_path / "real/file")]

@@ -71,3 +71,41 @@ def test_report_compare_and_retime_say_if_the_model_does_not_fit(launch, call, m
     texts = [state_conclusion(comparison), str(comparison.notices())]
     texts += [str(call("compare", folder, folder)), str(call("retime", folder, "--set=network.latency=1ms"))]
     assert ["does not fit" in text for text in texts] == [warns] * 4
+
+
+@pytest.mark.parametrize(
+    ("steps", "curve", "message"),
+    [(2, "40,3", "got 2 steps"), (2 * PERIOD, "9,3", "got 9 steps")],
+)
+def test_a_curve_needs_three_launched_steps_and_at_least_as_many_of_its_own(launch, steps, curve, message):
+    Path("curve.csv").write_text(f"step,val_loss\n1,4\n{curve}\n")
+    with pytest.raises(InputError, match=f"--losses: {message}"):
+        launch(steps, losses="curve.csv")
+
+
+@pytest.mark.parametrize(("measured", "setup"), [("2s", {}), ("50 tokens/s", {"launch.tokens_per_step": 100})])
+def test_a_measured_step_scales_the_passes(launch, measured, setup):
+    plain = launch(2 * PERIOD, settings={"compute.device": "h100"})
+    scaled = launch(2 * PERIOD, settings={"compute.device": "h100"}, measured=measured, measured_on=setup)
+    assert scaled.steps.compute_seconds.tolist() == pytest.approx([2] * 2 * PERIOD, rel=1e-3)
+    assert scaled.settings["compute"]["scale"] == pytest.approx(2 / plain.steps.compute_seconds[0], rel=1e-3)
+    assert scaled.steps.wall_seconds.is_monotonic_increasing
+
+
+def test_a_measurement_that_no_scale_fits_leaves_the_times_with_a_note(launch):
+    run = launch(2 * PERIOD, measured="1ns")
+    assert run.settings["compute"].get("scale") is None
+    assert any("not scaled" in note for note in run.summary["notes"])
+
+
+@pytest.mark.parametrize(
+    ("measured", "setup", "message"),
+    [
+        ("50 tokens/s", {}, "--measured: got a throughput"),
+        ("50 tokens/s", {"launch.tokens_per_step": -1}, "launch.tokens_per_step: got -1"),
+        ("2s", {"mesh.shards": 2, "launch.ranks": "all"}, "--measured-on: got mesh.shards"),
+    ],
+)
+def test_a_measurement_that_cannot_be_compared_is_rejected(launch, measured, setup, message):
+    with pytest.raises(InputError, match=message):
+        launch(PERIOD, measured=measured, measured_on=setup)

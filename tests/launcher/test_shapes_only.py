@@ -13,6 +13,8 @@ from simdist.errors import InputError, ProgramError
 from simdist.results.io.operation_log import read_program
 from simdist.results.io.step_columns import TIME_COLUMNS
 
+pytestmark = pytest.mark.usefixtures("warm_host")
+
 STYLES, WITHOUT_DATA = (Path(__file__).with_name("scripts") / f"{x}.py" for x in ("parallel_styles", "without_data"))
 TOGETHER = "ddp fsdp2 hsdp tensor diloco pipeline"
 OLD_FILES = (
@@ -88,7 +90,6 @@ def large(tmp_path_factory):
     return simdist.load(folder / "run")
 
 
-@pytest.mark.slow
 class TestLargeScript:
     def test_memory_is_weights_gradients_and_momentum_but_is_not_allocated(self, large):
         assert large.summary["peak_memory"]["in_use_bytes"] == pytest.approx(3 * 4 * WEIGHTS, rel=1e-3)
@@ -123,7 +124,6 @@ class TestLargeScript:
             assert "imported" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("style", ["meta", "fake", "stubborn"])
 def test_own_fake_tensors_and_caught_exits_give_the_closed_forms(tmp_path, style):
@@ -141,13 +141,11 @@ def test_sharded_memory_is_the_shards_of_all_state_and_the_buffers_of_a_few_laye
     assert layer <= run.summary["peak_memory"]["in_use_bytes"] - 4 * 32 * layer / 2 <= 3 * layer
 
 
-@pytest.mark.slow
 def test_host_buffers_are_not_gpu_memory(tmp_path):
     run = simdist.launch(WITHOUT_DATA, ["offloaded"], workers=1, out=tmp_path / "run", shapes_only=True)
     assert run.summary["peak_memory"]["in_use_bytes"] == pytest.approx(2 * 4 * WEIGHTS, rel=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_llama_3_8b_agrees_with_its_plan(tmp_path):
@@ -161,7 +159,6 @@ def test_llama_3_8b_agrees_with_its_plan(tmp_path):
     assert run.summary["peak_memory"]["reserved_bytes"] == pytest.approx(plan.memory.reserved(), rel=0.1)
 
 
-@pytest.mark.slow
 def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
     with pytest.raises(ProgramError) as raised:
         simdist.launch(
@@ -176,7 +173,6 @@ def test_shapes_that_depend_on_data_fail_with_their_lines(tmp_path):
         assert locate(text) in str(raised.value)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_periodic_steps_over_a_curve_equal_a_real_launch_of_that_length(tmp_path):
     (tmp_path / "log.txt").write_text("step 41 loss 3.0\n")
@@ -189,14 +185,12 @@ def test_periodic_steps_over_a_curve_equal_a_real_launch_of_that_length(tmp_path
     assert short.steps.simulated_seconds.tolist() == pytest.approx(whole.steps.simulated_seconds.tolist(), rel=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_loop_that_waits_for_a_value_fails_with_its_line(tmp_path):
     with pytest.raises(ProgramError, match=locate("while error")):
         simdist.launch(WITHOUT_DATA, ["endless"], workers=1, out=tmp_path / "run", shapes_only=True)
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_too_many_differing_ranks_fail_with_the_call(tmp_path):
     with pytest.raises(ProgramError, match=r"all_reduce of 1 .* rank 127 .*all_reduce of 64 .*launch.ranks=all"):

@@ -9,7 +9,7 @@ from simdist.errors import ProgramError
 from tests.launcher.scripts import loops
 from tests.launcher.test_scripts import DEVICE, sum_bytes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 GRADIENT = 4 * loops.WIDTH**2
 OWN_UPDATES = Path(loops.__file__).with_name("own_updates.py")

@@ -10,7 +10,7 @@ import simdist
 from simdist.planner.core import plan
 from simdist.scenario import Scenario
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.usefixtures("warm_host")
 
 SIZES = {"width": 32, "depth": 1, "heads": 8, "kv_heads": 4, "hidden": 48, "vocabulary": 256, "context": 8, "batch": 3}
 #: (shards, sequence parallelism, activation checkpointing) on four ranks.
@@ -27,6 +27,7 @@ def launched(tmp_path_factory):
     return simdist.launch(script, args, workers=4, out=out, settings={"network.collectives": "ring"}).ledger
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "sequence_parallel", "checkpointing"), LAYOUTS)
 def test_planned_bytes_equal_dtensors(launched, shards, sequence_parallel, checkpointing):
     scenario = {

@@ -291,6 +291,23 @@ def check_checkpoint():
     assert all(torch.equal(loaded[name].to_local(), x.to_local()) for name, x in state.items())
 
 
+def check_stream_context():
+    default = torch.cuda.current_stream()
+    stream = torch.cuda.Stream()
+    with stream:
+        assert torch.cuda.current_stream() is stream
+    assert torch.cuda.current_stream() is default and stream.query()
+
+
+def check_work():
+    x = torch.ones(2, device=DEVICE)
+    work = dist.all_reduce(x, async_op=True)
+    assert work.is_success() and work.exception() is None
+    assert work.result()[0].tolist() == [4, 4] and work.is_completed()
+    dist.all_reduce(x, dist._make_nccl_premul_sum(0.5))
+    assert x.tolist() == [8, 8]
+
+
 def check_graphs():
     assert raises(ProgramError, torch.cuda.CUDAGraph) and raises(ProgramError, torch.cuda.graph, None)
     assert raises(ProgramError, torch.cuda.make_graphed_callables, build_model(), ())

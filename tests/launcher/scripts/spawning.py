@@ -2,6 +2,7 @@
 
 import os
 import sys
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -32,5 +33,6 @@ if __name__ == "__main__":
         process.start()
     for process in processes:
         process.join()
-    mp.spawn(train, (results[1],), nprocs=2, start_method="fork" if "fork" in sys.argv else "spawn")
+    start = partial(mp.start_processes, start_method="fork") if "fork" in sys.argv else mp.spawn
+    start(train, (results[1],), nprocs=2)
     assert (results == 1.5).all()
