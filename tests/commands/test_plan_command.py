@@ -232,7 +232,6 @@ def test_models_are_listed(call: Call) -> None:
 # -- memory -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_memory_of_a_plan_by_hand() -> None:
     """Llama 3 8B on 8 shards with AdamW: 4 bytes a number and state, 2 where it works; one unit ahead."""
     planned = plan(point("llama3-8b"))
@@ -271,7 +270,6 @@ def test_memory_of_ddp_by_hand() -> None:
     assert memory.verdict == "does not fit"
 
 
-@pytest.mark.slow
 def test_activations_follow_the_working_format_the_batch_and_checkpointing() -> None:
     eager = {"compute.software": "eager"}  # a fused loss has no float32 copies of the logits
     one = plan(point("gpt2-124m", **eager))
@@ -304,7 +302,6 @@ def test_dummies_of_stacks_are_counted_apart() -> None:
     assert held["stack_padding"] == 2 * 2 * 4 * 768 * 3072 * 4 / 8
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("device", "verdict"),
     [("h100", "fits"), ("cpu-core", "not known")],

@@ -46,7 +46,6 @@ def test_bytes_equal_the_closed_form(sharding, gathers, scatters, shards):
     assert sent.get(("grad_reduce", "expert_shards"), 0) == scatters * 4 * others
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
 def test_workers_keep_their_state_and_flops_but_only_their_own_experts(size):
     whole, split = (make_plan(mesh__experts=n, mesh__sharding="optimizer", wire__grads="fp32") for n in (1, size))

@@ -20,8 +20,6 @@ from simdist.planner.pass_layouts import bound_blocked_seconds, list_all_layouts
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 
-pytestmark = pytest.mark.slow
-
 SMALL = {"workload.depth": 2, "workload.vocabulary": 4096}
 CACHE = SimulatorCache()
 
@@ -36,6 +34,7 @@ def search(scenario, given=()):
     return LayoutSearch(scenario, given, CACHE).plan_fastest(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.limit(2)
 @pytest.mark.parametrize(
     "settings",
@@ -114,6 +113,7 @@ def test_the_printed_options_give_the_printed_plan():
     assert chosen["step_seconds"] == typed["step_seconds"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("candidate", CANDIDATES, ids=lambda one: one.label)
 def test_slow_link_bytes_grow_neither_with_the_site_nor_with_accumulation(candidate):
     def estimate(gpus, layout):

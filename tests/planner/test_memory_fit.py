@@ -16,8 +16,6 @@ from simdist.results.figures.utilization import plot_utilization
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
 
-pytestmark = pytest.mark.slow
-
 SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 64}
 LONG = {"workload.context": 8192}
 CACHE = SimulatorCache()

@@ -15,8 +15,6 @@ from simdist.workloads import hugging_face
 from simdist.workloads import transformers as workload_module
 from simdist.workloads.module_adapter import module_task
 
-pytestmark = pytest.mark.slow  # importing transformers takes seconds
-
 LLAMA = {
     "model_type": "llama",
     "vocab_size": 256,
@@ -60,6 +58,7 @@ def requests(tmp_path, monkeypatch):
     return names
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("model", "name"),
     [

@@ -145,7 +145,6 @@ def dealt(count: int, owners: int) -> int:
     return ceil(count / owners) * owners
 
 
-@pytest.mark.slow
 def test_dion_bytes_match_the_closed_form() -> None:
     """Dion sends 2 ring(F) n r b for the factors and 2 ring(F) 4 r for the column norms, padding included."""
     shards, b = 64, 2
@@ -168,7 +167,6 @@ def test_muon_bytes_match_the_closed_form(form: str, share: float) -> None:
     assert planned.sent["optimizer", "shards"] == expected
 
 
-@pytest.mark.slow
 def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     """Dion sends 2 ring(R) (m + n) r b / F instead of 2 ring(R) m n b / F."""
     changes = {"mesh.replicas": 4, "overlap.policy": "none"}
@@ -182,7 +180,6 @@ def test_between_replicas_dion_sends_factors_and_adamw_gradients() -> None:
     assert saved == gradients * two_rings * 4
 
 
-@pytest.mark.slow
 def test_fsdp_gathers_blocks_twice_and_the_root_once() -> None:
     planned = at_8b(8)
     root = 2 * 128256 * 4096 + 4096

@@ -34,3 +34,11 @@ def test_other_methods_have_no_entry(method):
 def test_entries_name_registered_methods():
     assert {entry.optimizer for entry in PUBLISHED_LOSSES} <= set(optimizers.names())
     assert {entry.schedule for entry in PUBLISHED_LOSSES} <= set(schedules.names())
+
+
+def test_entries_have_plausible_losses_budgets_and_decimals():
+    for entry in PUBLISHED_LOSSES:
+        assert 0.98 < entry.loss / entry.baseline_loss < 1.06
+        assert 15 <= entry.tokens / entry.parameters <= 250
+        assert round(entry.loss, entry.decimals) == entry.loss
+        assert (entry.replicas, entry.interval) == (None, 1) or (16 % entry.replicas, entry.interval % 10) == (0, 0)

@@ -10,8 +10,6 @@ from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES, list_candidates
 from simdist.planner.model_scenarios import build_plan_scenarios
 
-pytestmark = pytest.mark.slow
-
 SMALL = {"workload.depth": 1, "workload.context": 64, "mesh.replicas": 2, "mesh.shards": 2}
 SITES = {"network": {"topology": "sites", "site_size": 2}}
 
@@ -29,6 +27,7 @@ def build_scenario(settings):
     return scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tied", [True, False])
 def test_four_bit_recipe_sends_touched_rows_only_beside_a_separate_head(tied, monkeypatch, tmp_path, capsys):
     scenario = build_scenario({"workload.tied": tied})
@@ -53,6 +52,7 @@ def test_unsharded_muon_repeats_its_work_if_that_is_faster(monkeypatch, shards, 
     assert (sent[0] == sent[1]) == (shards == 2 or form == "gather")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.exhaustive(keep=["settings[13678]-"])
 @pytest.mark.parametrize(
     ("settings", "workers"),

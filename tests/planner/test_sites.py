@@ -67,7 +67,6 @@ def test_the_splits_of_a_scenario_count_toward_the_gpus(axis):
     assert (scenario.workers, getattr(scenario.mesh, axis)) == (8, 2)
 
 
-@pytest.mark.slow
 def test_adamw_across_two_sites_takes_the_closed_form():
     plan = simdist.plan("llama3.2-1b", sites=2, gpus_per_site=8, link="1Gbit/s,30ms")
     # Each site sends every fp32 gradient once, starting within the backward pass, and waits for one latency.

@@ -1,11 +1,14 @@
-"""With a given MFU, the range of a planned step follows its split into compute and communication."""
+"""The range of a planned step follows its split into compute and communication."""
 
 from __future__ import annotations
+
+from types import SimpleNamespace
 
 import pytest
 
 from simdist.planner.core import RunEstimate, plan
-from simdist.planner.step_range import HIGH, LOW
+from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.planner.step_range import HIGH, LOW, could_tie, estimate_step_range
 from simdist.scenario import Scenario
 
 
@@ -41,3 +44,32 @@ def test_hidden_communication_raises_the_high_estimate() -> None:
     assert hidden > 0
     extra = HIGH.compute * compute + HIGH.communication * (exposed + hidden)
     assert estimate.step_range[1] - estimate.step_seconds == pytest.approx(extra)
+
+
+def build_estimate(step, compute, hidden=0.0, optimizer=0.0, batch=1, **settings):
+    (scenario,) = build_plan_scenarios("llama3-8b", settings, {}).values()
+    split = {"compute_seconds": compute, "hidden_comm_seconds": hidden, "exposed_comm_seconds": step - compute}
+    busy = {"forward": compute - optimizer, "optimizer": optimizer}
+    return SimpleNamespace(scenario=scenario, step_seconds=step, split=split, busy=busy, global_batch=batch)
+
+
+@pytest.mark.parametrize(
+    ("estimate", "expected"),
+    [
+        ({"step": 30, "compute": 20, "hidden": 5}, (30 - 6, 30 + 6 + 0.28 * 15)),
+        ({"step": 30, "compute": 20, "hidden": 18}, (28, 30 + 6 + 0.28 * 28)),
+        ({"step": 30, "compute": 20, "hidden": 5, "compute.mfu": 0.3}, (30 - 1.8, 30 + 1.4 + 0.28 * 15)),
+        ({"step": 30, "compute": 20, "mesh.tensor": 8}, (24, 36 + 2.8)),
+        ({"step": 30, "compute": 20, "mesh.tensor": 8, "network.server_size": 4}, (24, 165)),
+        ({"step": 30, "compute": 12, "mesh.stages": 3, "accumulate": 3}, (24, 36 + 2.8)),
+    ],
+)
+def test_the_range_scales_compute_and_adds_a_share_of_all_communication(estimate, expected):
+    assert estimate_step_range(build_estimate(**estimate)) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("step", "ties"), [(2 * 11.9, True), (2 * 12.0, False)])
+def test_a_tie_allows_for_slower_transfers_and_half_of_the_optimizers_time(step, ties):
+    # The leader may take 10 + 0.28 * 5 + 0.25 seconds, and the other method 0.3 seconds less per equal batch.
+    leader = build_estimate(10, 5, optimizer=0.5)
+    assert could_tie(leader, build_estimate(step, 10, optimizer=1.2, batch=2)) == ties

@@ -84,7 +84,6 @@ def test_bytes_equal_the_closed_form(sequence_parallel, checkpointing, recompute
     assert planned.split["exposed_comm_seconds"] == pytest.approx(sum(expected.values()) / 1e6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replicas", "shards", "tensor", "fraction", "recorded"),
     [(1, 2, 4, 0.5, 272384), (1, 4, 2, 0.25, 94080), (2, 2, 2, 0.25, 123904)],
@@ -98,7 +97,6 @@ def test_dion_sends_what_its_authors_code_sends(replicas, shards, tensor, fracti
     assert sent["optimizer", "shards"] + sent["optimizer", "tensor"] + between == recorded
 
 
-@pytest.mark.slow
 def test_muon_orthogonalizes_each_whole_matrix_once_in_a_replica():
     settings = {"optimizer": {"name": "muon", "lr": 0.01}, "workload__depth": 4, "mesh__replicas": 2}
     split = make_plan(2, mesh__shards=2, **settings)
@@ -116,7 +114,6 @@ def test_query_and_key_norms_sum_their_gradients_without_sequence_parallelism():
     assert planned.sent["grad_reduce", "tensor"] == DEPTH * 2 * 6 * 2
 
 
-@pytest.mark.slow
 def test_workers_divide_the_flops_and_the_memory():
     whole, split, plain = make_plan(1), make_plan(4), make_plan(4, mesh__sequence_parallel=False)
     assert (split.parameters, split.samples) == (whole.parameters, whole.samples)
@@ -147,7 +144,6 @@ def test_overlap_hides_data_parallel_but_not_tensor_parallel_traffic(policy, sha
     assert serial.bottleneck_bytes_per_step == crossing
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sequence_parallel", [True, False])
 def test_stages_share_the_collectives_and_send_their_part_of_the_stream(sequence_parallel):
     settings = {f"workload__{key}": value for key, value in GPT2.items()}

@@ -99,7 +99,7 @@ def test_training_rejects_worker_groups():
         simdist.run(build(["h100", "a100"]), progress=False)
 
 
-@pytest.mark.slow
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("slow", "settings", "own"),
     [
@@ -168,7 +168,6 @@ def test_the_bottleneck_names_the_direction_and_site(links, words):
     assert words in describe_bottleneck(plan(build([f"h100,{link}" for link in links]), CACHE))[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cluster", "site", "device"), [(["4xa100", "2xh100"], 1, "h100"), (["4xa100", "2xh100,memory=1GB"], 0, "a100")]
 )
@@ -181,7 +180,6 @@ def test_the_best_site_is_the_fastest_that_fits(cluster, site, device):
     assert alone.fit.plan.count_days(1e9) == pytest.approx(own.count_days(1e9), rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("upload", "named"), [("20Mbit/s", True), ("399Gbit/s", False)])
 def test_sites_that_slow_the_others_down_are_named(upload, named, tmp_path):
     weak = [{"name": name, "gpus": "h100", "upload": upload} for name in ("attic", "garage")]
@@ -195,7 +193,6 @@ def test_sites_that_slow_the_others_down_are_named(upload, named, tmp_path):
     assert len(result.stdout.splitlines()) <= 15
 
 
-@pytest.mark.slow
 def test_a_ranking_leads_with_the_sites_that_beat_both_all_and_one(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
     monkeypatch.setattr(ranking, "CURVE_FACTORS", (1.0,))

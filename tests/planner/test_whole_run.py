@@ -58,7 +58,7 @@ def test_every_optimizer_and_compressor_extends_exactly(changes):
     check_extension(configure("every_step", steps=16, mesh={"replicas": 8, "shards": 1}, **changes))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -99,7 +99,6 @@ class RareBarrier(SGD):
         return x - lr * grad, state + 1
 
 
-@pytest.mark.slow
 def test_an_undeclared_period_is_sampled_and_reported():
     (extended, _), (plain, _) = (
         extend(configure("every_step", steps=8000, mesh=PAIR, optimizer=rule(lr=0.1))) for rule in (RareBarrier, SGD)
