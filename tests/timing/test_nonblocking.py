@@ -91,3 +91,12 @@ class TimingDependent(StreamingDiLoCo):
 def test_a_schedule_that_depends_on_timing_cannot_begin_a_collective(tmp_path):
     with pytest.raises(SimdistError, match=r"begin\(\).*timeless"):
         run(tmp_path / "run", TimingDependent(every=4))
+
+
+def test_the_state_of_a_clock_tells_whether_a_transfer_is_in_flight():
+    clock = LockstepClock(build_step_simulator(scenario((2, 1), network=NETWORK)))
+    states = []
+    for step in (WORK + begin(1.5), WORK, WORK + wait()):
+        clock.advance(step)
+        states.append((clock.state["now"], clock.state["number"], len(clock.state.get("in_flight", ()))))
+    assert states == [(1, 1, 1), (2, 2, 1), (3, 3, 0)]

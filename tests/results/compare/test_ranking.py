@@ -114,7 +114,6 @@ def test_a_map_shows_who_wins_where(write_run, tmp_path: Path) -> None:
         assert dion.high == adamw.low == pytest.approx(720e6, rel=0.06)
 
 
-@pytest.mark.slow
 def test_numbers_of_workers_are_compared_each_by_itself(write_run, tmp_path: Path) -> None:
     two_methods(write_run)
     assert build_worker_map(compare([tmp_path])) is None

@@ -43,7 +43,7 @@ def test_saved_figures_have_the_width_asked_for(write_run, tmp_path, call, monke
     assert re.search(rb"/MediaBox \[ 0 0 216 ", (tmp_path / "run/figures/time_split.pdf").read_bytes())
 
 
-@pytest.mark.slow
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["time_vs_bandwidth", "pareto", "bytes_by_purpose"])
 def test_text_fits_a_column_at_a_legible_size(write_run, tmp_path, name):
     write_run("a", retimed=RATES, settings={"label": "a method with a name much too long for one line of the legend"})

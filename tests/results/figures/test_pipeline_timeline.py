@@ -107,6 +107,20 @@ def test_the_figure_labels_micro_batches_within_the_step(simulate):
     assert "".join(text for _, text in labels) == "121323" + "112233"
 
 
+def test_each_unit_of_a_pass_is_a_box_in_its_lane(simulate):
+    figure = plot_pipeline_timeline(simulate(2, 1), "")
+    [axes] = figure.axes
+    idle, forward, backward = (
+        sorted((*(box.intervalx / FORWARD).round(3), box.intervaly.mean(), box.height) for box in boxes)
+        for boxes in ([path.get_extents() for path in one.get_paths()] for one in axes.collections[:3])
+    )
+    assert idle == [(0, 6, 0, 0.5), (0, 6, 1, 0.5)]
+    assert forward == [(0, 0.5, 0, 0.5), (0.5, 1, 0, 0.5), (1, 1.5, 1, 0.5), (1.5, 2, 1, 0.5)]
+    assert backward == [(2, 3, 1, 0.5), (3, 4, 1, 0.5), (4, 5, 0, 0.5), (5, 6, 0, 0.5)]
+    assert (list(axes.get_yticks()), axes.get_ylim()) == ([0, 1], (1.5, -0.5))
+    assert [text.get_text() for text in axes.texts if text.get_text().endswith("%")] == ["50%", "50%"]
+
+
 @pytest.mark.parametrize(("stages", "count"), [(2, 32), (20, 2)])
 def test_a_dense_timeline_gets_a_labeled_detail(simulate, stages, count):
     whole, detail = plot_pipeline_timeline(simulate(stages, count, steps=1), "").axes
@@ -141,7 +155,6 @@ def test_runs_without_a_pipeline_or_a_trace_omit_the_figure(write_run):
     assert "bubbles" in run_table(comparison).note
 
 
-@pytest.mark.slow
 def test_the_timelines_of_a_run_and_its_retimings_agree_with_their_step_times(tmp_path):
     result = simdist.run(build_scenario(), tmp_path / "run", progress=False)
     simdist.retime(tmp_path / "run", {"network.bandwidth": ["1Mbit/s", "1Gbit/s"]})

@@ -25,7 +25,6 @@ def seeds(optimizer, rates):
     return [{"optimizer": optimizer, "rate": rate, "settings": {"seed": seed}} for seed, rate in enumerate(rates)]
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("runs", "target", "expected"),
     [
@@ -182,3 +181,12 @@ def test_a_shared_reason_for_omitting_methods_is_stated_once():
     shared, own = UtilizationTable([], {"A": "no extra", "B": "edited", "C": "no extra"}).describe_omissions()
     assert re.fullmatch("A and C .*: no extra", shared)
     assert re.fullmatch("B .*: edited", own)
+
+
+@pytest.mark.parametrize(("rates", "is_significant"), [([0.032, 0.021], False), ([0.0201, 0.0301], True)])
+def test_the_lowest_loss_is_qualified_only_if_the_seeds_disagree(write_run, tmp_path, rates, is_significant):
+    rivals = [{**one, "floor": 1 - 0.5 * is_significant} for one in seeds("muon", rates)]
+    for at, options in enumerate(seeds("adamw", [0.02, 0.03]) + rivals):
+        write_run(f"run{at}", **options)
+    [loss] = re.findall(r"Muon has the lowest final validation loss \(.*?\)", state_conclusion(compare([tmp_path])))
+    assert ("not significant" not in loss) == is_significant

@@ -29,7 +29,6 @@ def four(write_run, tmp_path: Path) -> Comparison:
     return compare([tmp_path], target=2.0)
 
 
-@pytest.mark.slow
 def test_factors_are_those_of_the_closed_form(four: Comparison) -> None:
     table = baseline_table(four)
     assert [row[0] for row in table.rows] == ["bf16", "one", "twin"]
