@@ -11,6 +11,7 @@ import ast
 import difflib
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -86,11 +87,15 @@ def draw_sample(area, count, draw):
 
 
 def is_caught(tree, file):
-    """Run the matching tests of a mutated file in a copy of the working tree, the nearest ones first."""
+    """Run the matching tests of a mutated file in a copy of the working tree: the nearest first, then its importers."""
     area = file.parts[1]
     folders = [Path("tests", *file.parts[1:end]) for end in range(len(file.parts) - 1, 1, -1)]
     own = sorted((tree / "tests" / area).rglob(f"test_*{file.stem}*.py"))
     tests = [path for folder in (*folders, *AREAS[area]) for path in sorted((tree / folder).rglob("test_*.py"))]
+    module = re.escape(".".join(file.with_suffix("").parts))
+    tests += [
+        path for path in sorted((tree / "tests").rglob("test_*.py")) if re.search(rf"from {module} ", path.read_text())
+    ]
     command = [sys.executable, "-B", "-m", "pytest", "-xq", "-p", "no:cacheprovider", file, *dict.fromkeys(own + tests)]
     environment = os.environ | {"PYTHONPATH": str(tree), "OMP_NUM_THREADS": "1"}
     output = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}

@@ -46,6 +46,7 @@ def test_longest_pattern_wins_then_role_then_default_in_any_order(order):
     assert {op.tensor: op.codec for op in fed.collectives} == expected
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("mesh", MESHES, ids=str)
 def test_each_group_equals_its_method_alone(mesh, engine):

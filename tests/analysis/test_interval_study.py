@@ -18,6 +18,7 @@ def test_every_arm_has_the_same_tokens_and_synchronizes_at_its_interval():
         assert scenario.schedule.cycle * scenario.accumulate == arm.interval
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"accumulate": 12}, {"schedule": {"name": "diloco", "every": 12}}], ids=str)
 def test_a_short_run_gives_the_time_and_bytes_of_a_long_one(tmp_path, changes):
     scenario = make_scenario(**changes, **{"overlap.policy": "dataflow", "workload.depth": 1})

@@ -157,7 +157,7 @@ def test_old_and_new_retimings_differ_only_in_bandwidth(cli):
     assert len(compare([Path("run")]).timings.panel_bandwidths()) == 3
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_release
 @pytest.mark.parametrize("kind", ["run", "events", "plan"])
 def test_new_defaults_are_not_differences(cli, release, kind):

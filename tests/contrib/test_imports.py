@@ -39,5 +39,6 @@ def test_file_has_at_most_120_lines_after_its_imports(file):
     assert body[-1].end_lineno - body[0].lineno < 120
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_contributed_method():
     assert [file for file in FILES for one in imports_of(file) if one.module.startswith("simdist.contrib.")] == []

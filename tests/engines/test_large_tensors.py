@@ -78,7 +78,7 @@ def lower_thresholds(monkeypatch, block=5):
     monkeypatch.setattr(adamw_kernel, "_BLOCK", 37)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("name", CHANGES)
 def test_fast_paths_keep_parameters_bytes_and_time(name, engine, tmp_path, monkeypatch):

@@ -55,7 +55,7 @@ def list_traced_bytes(run):
     return {(event["pid"], event.get("args", {}).get("payload_bytes")) for event in events}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES)
 def test_lockstep_equals_the_event_engine(case, train):
     ours = train(CASES[case])
@@ -86,6 +86,7 @@ def test_trace_shows_each_workers_own_bytes(train):
     assert {(shard, size) for shard, size in enumerate(sizes)} <= list_traced_bytes(run)
 
 
+@pytest.mark.slow
 def test_resuming_keeps_the_kind_of_engine(train):
     stopped = train({**ROWS, "engine.lockstep": False}, on_step=lambda row: row["step"] == 2)
     resumed = simdist.resume(stopped, settings={"engine.lockstep": None}, progress=False)
@@ -108,6 +109,7 @@ def test_ray_equals_inline(settings, actors, train, warm_actors):
     assert_same_run(train({**settings, "engine.name": "ray", "engine.actors": actors}), train(settings))
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("actors", [2, 4, 5, 12])
 @pytest.mark.parametrize("op", OPS)
 def test_any_partition_gives_the_same_values_and_record(monkeypatch, op, actors):

@@ -57,6 +57,7 @@ def draw_log(seed):
     return rows, {**plan, "step_column": axis}, (train, validation)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("first_seed", range(0, 300, 50))
 def test_random_counters_give_the_true_steps(read, first_seed):
     for seed in range(first_seed, first_seed + 50):

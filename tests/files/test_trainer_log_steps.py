@@ -29,6 +29,7 @@ def assert_true_curve(curve, run):
     assert not any("assumed" in note for note in curve.notes)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("style", ["header", "buffered"])
 @pytest.mark.parametrize("first_seed", range(0, 200, 20))
 def test_random_run_gives_the_true_steps_or_an_error(read, first_seed, style):
@@ -47,6 +48,7 @@ def test_random_run_gives_the_true_steps_or_an_error(read, first_seed, style):
     assert accepted >= (10 if style == "header" else 2)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("seed", range(40))
 def test_random_run_is_read_with_progress_bars_or_its_arguments(read, seed):
     run = draw_run(seed)

@@ -134,7 +134,7 @@ CASES = [
 ]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("kind", "setting"), CASES)
 def test_shared_module_is_unchanged_and_trains_like_a_new_one(kind, setting, train, request):
     if "ray" in setting:

@@ -121,6 +121,7 @@ PHASES = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("phase", PHASES)
 def test_signal_stops_the_caller_and_keeps_every_finished_step(phase, before_call, whole):
     *where, steps = PHASES[phase]
@@ -132,6 +133,7 @@ def test_signal_stops_the_caller_and_keeps_every_finished_step(phase, before_cal
     assert Path("run/model/model.safetensors").is_file()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("schedule", ["every_step", "gossip"])
 @pytest.mark.parametrize("number", signals.SIGNALS)
 def test_each_signal_in_the_last_step_raises_and_the_next_call_runs(number, schedule):

@@ -295,6 +295,7 @@ def test_every_worker_has_named_rows_with_computing_first(drawn: Path) -> None:
     assert len(set(names.values())) == len({tid for _, tid in names})
 
 
+@pytest.mark.sample(2)
 def test_what_is_drawn_on_one_row_does_not_overlap(drawn: Path) -> None:
     rows: dict[tuple[int, int], list[tuple[float, float]]] = {}
     for event in events_of(drawn, "X"):

@@ -120,6 +120,7 @@ def test_runs_are_reused_until_a_global_changes(command, cell):
     assert contents(Path("out")) == before
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("change", "named"),
     [

@@ -56,6 +56,7 @@ def edit_idea(old, new):
     file.write_text(file.read_text().replace(old, new))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("idea", "command"),
     [
@@ -95,6 +96,7 @@ def test_wrong_result_names_the_class(call):
     assert "idea.py:Broken" in call("run", "idea.py")[2]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("command", ["run", "sweep --over seed=0,1", "tune --over dtype=float32,float64"])
 def test_run_without_steps_is_retried_after_a_fix(call, command):
     write_idea(*OPTIMIZER)

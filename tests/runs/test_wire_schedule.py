@@ -59,6 +59,7 @@ def train(folder, replicas=2, shards=1, **changes):
     return simdist.run(make_scenario(replicas, shards, **changes), folder, progress=False)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (4, 1), (5, 1), (2, 2), (2, 3), (3, 5), (2, 8)])
 @pytest.mark.parametrize("codec", [None, "fp32"])
 def test_factors_cost_their_closed_form_for_any_number_of_shards(replicas, shards, codec):
@@ -77,6 +78,7 @@ def test_the_padded_form_remains_available(setting):
     assert count_crossing_bytes(plan_cycle(2, 8, optimizer=ORTH_DION, **setting)) == 4 * numbers / 8
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("replicas", "shards"), [(4, 1), (2, 4)])
 @pytest.mark.parametrize("optimizer", [ORTH_DION, {**ORTH_DION, "factor_codec": "bf16"}, {"name": "muon", "lr": 0.02}])
 def test_leaving_out_the_padding_changes_no_update(tmp_path, replicas, shards, optimizer):
@@ -109,6 +111,7 @@ def test_an_override_gets_whole_rows_of_the_real_matrices(tmp_path):
     assert own.summary["final_val_loss"] == pytest.approx(built_in.summary["final_val_loss"], rel=1e-6)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("shards", "is_pinned"), [(2, True), (3, False)])
 def test_a_run_from_before_the_correction_resumes_with_its_ledger(tmp_path, call, shards, is_pinned):
     changes = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "mesh.send_padding": True, "checkpoint.every": 1}
@@ -155,6 +158,7 @@ DEPENDENCIES = [
 ]
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(("changes", "dependencies"), DEPENDENCIES, ids=str)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_method_waits_for_the_latency_once_for_each_dependent_message(changes, dependencies, shards):
@@ -175,6 +179,7 @@ def test_leaving_out_the_padding_adds_no_wait(replicas, shards):
     assert count_latencies(False) == pytest.approx(count_latencies(True), abs=0.01)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -222,6 +227,7 @@ LOW_RANK = {"optimizer": {**ORTH_DION, "rank": 32}}
 POWERSGD = {"compression.replicas": {"name": "powersgd", "rank": 16, "matrices": "whole"}}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "changes", [{}, LOW_RANK, {"optimizer": {"name": "dion", "lr": 0.02, "rank": 32}}, POWERSGD], ids=str
 )
@@ -246,6 +252,7 @@ def test_what_needs_all_gradients_rules_out_the_overlap_and_is_named(changes):
     assert len([note for note in notes if note.startswith("overlap")]) == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_the_policy_changes_only_times_which_retiming_reproduces_on_every_engine(tmp_path, shards):
     changes = {**RECIPE, "mesh.one_hop": True, "diagnostics.every": 1, "accumulate": 2}

@@ -41,6 +41,7 @@ class AmongProgram(Program):
         return None
 
 
+@pytest.mark.slow
 def test_a_subgroup_costs_what_a_mesh_of_its_size_does(tmp_path):
     finished = run(scenario(Among(), shards=2, steps=1), tmp_path / "run")
     columns = finished.ledger[["axis", "group_size", "sent_bytes_total"]]

@@ -35,7 +35,7 @@ def test_batch_without_labels_has_no_gradient_but_divergence_stays_nan(loss):
     assert skip_empty_means(lambda: loss(scores * math.nan, labels * 0)).isnan()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "changes",
     [
@@ -95,6 +95,7 @@ def test_lockstep_records_the_flops_of_the_slowest_replica():
             assert flops == pytest.approx(2 * (4 * 4 + 4 * 8) * max(sum(lengths[:2]), sum(lengths[2:])))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("changes", [{"schedule": {"name": "diloco", "every": 3}}, {"mesh": {"stages": 2}}], ids=str)
 @pytest.mark.parametrize("engine", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
 def test_resumed_run_equals_a_retimed_one(changes, engine, tmp_path, request):

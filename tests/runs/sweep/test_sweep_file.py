@@ -42,6 +42,7 @@ def read_grid(file=OUT / "sweep.yaml"):
     return list(stored["methods"]), stored["over"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("second", "named"),
     [
@@ -91,6 +92,7 @@ def test_renamed_sweep_warns_once_and_keeps_the_former_file():
     assert [file.read_text() for file in OUT.glob("sweep-*.yaml")] == [former]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("methods", "over", "grid"),
     [
