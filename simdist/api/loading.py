@@ -10,9 +10,7 @@ from simdist.api.results import Run, Study, describe_request
 from simdist.api.training import normalize_grid
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
-from simdist.results.figures.print_width import (
-    parse_figure_width,
-)
+from simdist.results.figures.print_width import parse_figure_width
 from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
 from simdist.runs.retime.report_runs import prepare_report_runs

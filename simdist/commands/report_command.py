@@ -16,9 +16,7 @@ from simdist.machine.terminal import get_width, wrap
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import list_labels, quote_label
 from simdist.results.figures.comparison import draw_selected
-from simdist.results.figures.print_width import (
-    parse_figure_width,
-)
+from simdist.results.figures.print_width import parse_figure_width
 from simdist.results.reporting.experiment_summary import define_labels, describe_experiment
 from simdist.results.reporting.headline import format_headline_table, state_conclusion
 from simdist.results.reporting.html_report import (

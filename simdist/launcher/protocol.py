@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from simdist.communication.descriptors import ComputeOp, StepOps
+from simdist.errors import InputError
 
 #: Seconds that a rank has to exit once it is told to.
 EXIT_SECONDS = 10.0
@@ -45,6 +48,13 @@ class ScriptSpec:
     scratch: str = ""
     device: str = "h100"
     device_bytes: float | None = None
+
+    def hash_script(self) -> str | None:
+        """Return the SHA-256 of the script's file, or None for a module. Raise InputError if it cannot be read."""
+        try:
+            return None if self.module else hashlib.sha256(Path(self.directory, self.script).read_bytes()).hexdigest()
+        except OSError as error:
+            raise InputError(f"got the script {self.script!r} ({error.strerror}); expected a Python file") from None
 
 
 class Call(NamedTuple):

@@ -154,9 +154,7 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
             yield _adapt_tables(candidate, scenario) if candidate is _FOUR_BIT_ORTH_DION else candidate
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
     if any(group.batch_share < 1 for group in scenario.compute.groups):
-        accumulate -= (
-            accumulate % scenario.accumulate
-        )  # a slower GPU's share of the batch must be a whole number of examples
+        accumulate -= accumulate % scenario.accumulate  # a slower GPU's share must be a whole number of examples
     if mesh.replicas > 1 and accumulate > scenario.accumulate:
         label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
         yield Candidate(label, {"accumulate": accumulate, "accumulate_sync": "last"}, None, study=None)

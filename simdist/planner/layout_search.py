@@ -24,7 +24,6 @@ from simdist.planner.memory_fit import (
     Rejections,
     change_plan,
     describe_fit,
-    fits_any_loss,
     fits_unfused_loss,
     has_room,
     plan_in_memory,
@@ -74,7 +73,7 @@ class LayoutSearch:
         # A few percent of speed must not make a working layout depend on the guess that the loss is fused.
         is_named = "compute.software" in given or _is_changed(scenario, "compute.software")
         is_guessed = scenario.compute.fuses_loss and not is_named
-        self._any_loss = is_guessed and fits_any_loss(probe_memory(scenario, simulators), simulators)
+        self._any_loss = is_guessed and fits_unfused_loss(probe_memory(scenario, simulators), simulators)
         self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
 
     def plan_fastest(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
@@ -114,7 +113,8 @@ class LayoutSearch:
         return self.plan_fastest(scenario)
 
     def _has_room(self, probe: MemoryProbe) -> bool:
-        return has_room(probe.memory, SAFETY_MARGIN) and (not self._any_loss or fits_any_loss(probe, self._simulators))
+        fits_loss = not self._any_loss or fits_unfused_loss(probe, self._simulators)
+        return fits_loss and has_room(probe.memory, SAFETY_MARGIN)
 
     def _rank_once(self, scenario: Scenario) -> list[MemoryFit]:
         known = next((fits for other, fits in self._searched if other == scenario), None)
@@ -198,9 +198,7 @@ class LayoutSearch:
                     continue
                 if not has_room(memory, SAFETY_MARGIN, mode):
                     continue
-                if self._any_loss and not fits_unfused_loss(
-                    probe._replace(scenario=changed), job, self._simulators, mode
-                ):
+                if self._any_loss and not fits_unfused_loss(probe._replace(scenario=changed), self._simulators, mode):
                     continue
                 if (fit := estimator.plan(layout)).plan:
                     # Once a longer bubble outweighs the faster kernels, still larger micro-batches only lengthen it.

@@ -17,33 +17,26 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from math import prod
-from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+from typing import Any, TypeAlias, get_args
 
 import torch
 
 from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compute_types import Checkpointing
+from simdist.parallelism import Layout
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
 from simdist.runs.replay.repeated_waves import count_waves
-from simdist.scenario import torch_dtype
+from simdist.scenario import Scenario, torch_dtype
+from simdist.schedules import Job
 from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.device_specs import judge_memory
 from simdist.timing.compute.roofline import OPTIMIZER
 from simdist.workloads.fused_kernel_memory import fusing_loss
 from simdist.workloads.workload import Footprint
 
-if TYPE_CHECKING:
-    from simdist.compute_types import Checkpointing
-    from simdist.parallelism import Layout
-    from simdist.parallelism.memory_model import MemorySnapshot
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
-    from simdist.workloads.workload import Footprint
-
-
 #: A model's :meth:`Task.footprints`, possibly cached.
-FootprintFn: TypeAlias = "Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]"
+FootprintFn: TypeAlias = Callable[[torch.dtype, Checkpointing], Sequence[Footprint] | None]
 
 #: Display labels for the components of peak memory.
 PEAK_COMPONENT_LABELS = {
@@ -170,10 +163,54 @@ class PeakMemory:
 def estimate_job_memory(
     scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> tuple[int, PeakMemory]:
-    """Return :func:`estimate_stage_memory` for a pipeline, and otherwise 0 and the largest worker's estimate."""
-    if job.stages:
-        return estimate_stage_memory(scenario, measure, job, held, ops)
-    return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+    """Return the pipeline stage whose workers fill the most of their memory, or else 0, and its estimate.
+
+    Args:
+        held: bytes that persist between steps, by worker and category.
+        ops: the operation descriptors of each step.
+    """
+    if not job.stages:
+        return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+    mesh = scenario.mesh.shape
+    groups = scenario.compute.list_worker_groups()
+    shared = cache(measure)
+    estimates = []
+    for index, first in enumerate(mesh.group("stages", 0)):
+        workers = mesh.group("stage_workers", first)
+        most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
+        compute = scenario.compute.model_copy(update={"groups": tuple(groups[worker] for worker in workers if groups)})
+        stage = job.restrict_to_stage(index)
+        own = scenario.model_copy(update={"compute": compute})
+        estimates.append(estimate_memory(own, shared, stage.layout(), most, ops, stage))
+    return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
+
+
+def estimate_memory(
+    scenario: Scenario,
+    measure: FootprintFn,
+    layout: Layout,
+    held: Mapping[str, float],
+    ops: Sequence[StepOps],
+    stage: Job | None = None,
+) -> PeakMemory:
+    """Estimate the peak memory of one worker, given its share of the parameters and the job of its stage, if any."""
+    working = resolve_compute_dtype(scenario)
+    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    footprints = cache(partial(_measure_for, scenario, measure, working))
+    chosen = scenario.activation_checkpointing
+    ahead = scenario.overlap.gathered_ahead
+    reduces_last = scenario.effective_accumulate_sync == "last"
+    update = _peak_optimizer_bytes(ops)
+
+    def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
+        if stage is not None:  # its tracker follows only two micro-batches
+            return track_stage_memory(stage, own, widths, ahead, update)
+        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update)
+        return tracker.snapshots(skips_repeats)
+
+    moments = SnapshotsByMode(footprints, track, chosen)
+    known = footprints(chosen) is not None
+    return PeakMemory(dict(held), moments, chosen, scenario.compute.smallest.memory_bytes, known)
 
 
 def estimate_unfused_loss_bytes(
@@ -184,61 +221,6 @@ def estimate_unfused_loss_bytes(
         return None
     eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
     return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
-
-
-def estimate_memory(
-    scenario: Scenario, measure: FootprintFn, layout: Layout, held: Mapping[str, float], ops: Sequence[StepOps]
-) -> PeakMemory:
-    """Estimate the peak memory of one worker.
-
-    Args:
-        layout: the sharding of the task's parameters.
-        held: bytes that persist between steps, by category.
-        ops: the operation descriptors of each step.
-    """
-    working = resolve_compute_dtype(scenario)
-    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
-    footprints = cache(partial(_measure_for, scenario, measure, working))
-    chosen = scenario.activation_checkpointing
-    ahead = scenario.overlap.gathered_ahead
-    reduces_last = scenario.effective_accumulate_sync == "last"
-    update = _peak_optimizer_bytes(ops)
-
-    def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
-        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update)
-        return tracker.snapshots(skips_repeats)
-
-    moments = SnapshotsByMode(footprints, track, chosen)
-    known = footprints(chosen) is not None
-    return PeakMemory(dict(held), moments, chosen, scenario.compute.smallest.memory_bytes, known)
-
-
-def estimate_stage_memory(
-    scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
-) -> tuple[int, PeakMemory]:
-    """Return the pipeline stage whose workers fill the most of their memory, and its estimate.
-
-    Args:
-        held: bytes that persist between steps, by worker and category.
-    """
-    working, mesh = resolve_compute_dtype(scenario), scenario.mesh.shape
-    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
-    chosen, update = scenario.activation_checkpointing, _peak_optimizer_bytes(ops)
-    footprints = cache(partial(_measure_for, scenario, measure, working))
-    ahead = scenario.overlap.gathered_ahead
-
-    def track(stage: Job, own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
-        return track_stage_memory(stage, own, widths, ahead, update)  # the tracker follows only two micro-batches
-
-    estimates, groups = [], scenario.compute.list_worker_groups()
-    for index, first in enumerate(mesh.group("stages", 0)):
-        moments = SnapshotsByMode(footprints, partial(track, job.restrict_to_stage(index)), chosen)
-        workers = mesh.group("stage_workers", first)
-        most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
-        own = tuple(groups[worker] for worker in workers) if groups else ()
-        device = scenario.compute.model_copy(update={"groups": own}).smallest.memory_bytes
-        estimates.append(PeakMemory(most, moments, chosen, device, bool(footprints(chosen))))
-    return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
 
 
 def _measure_for(

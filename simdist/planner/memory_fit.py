@@ -19,10 +19,7 @@ from simdist.errors import InputError
 from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, plan
 from simdist.planner.memory import PeakMemory, estimate_job_memory
 from simdist.planner.model_scenarios import count_plan_steps
-from simdist.planner.pass_layouts import (
-    PassLayout,
-    list_smaller_layouts,
-)
+from simdist.planner.pass_layouts import PassLayout, list_smaller_layouts
 from simdist.runs.batch_split import keep_global_batch
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
@@ -226,19 +223,14 @@ def has_room(memory: PeakMemory, margin: float, mode: Checkpointing | None = Non
     return not memory.device or margin * memory.reserved(mode) <= memory.device
 
 
-def fits_any_loss(probe: MemoryProbe, simulators: SimulatorCache) -> bool:
-    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy."""
-    job, _ = simulators.record(probe.scenario, simulators.get_task(probe.scenario))
-    return fits_unfused_loss(probe, job, simulators, probe.scenario.activation_checkpointing)
-
-
-def fits_unfused_loss(probe: MemoryProbe, job: Job, simulators: SimulatorCache, mode: Checkpointing) -> bool:
-    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy, in a checkpointing mode."""
+def fits_unfused_loss(probe: MemoryProbe, simulators: SimulatorCache, mode: Checkpointing | None = None) -> bool:
+    """Return whether ``probe`` fits in memory with PyTorch's own cross-entropy, in its own or another mode."""
     compute = probe.scenario.compute.model_copy(update={"software": "eager"})
-    eager = probe.scenario.model_copy(update={"compute": compute, "activation_checkpointing": mode})
-    measure = simulators.get_footprints(simulators.get_task(probe.scenario))
-    _, memory = estimate_job_memory(eager, measure, job, probe.held, probe.ops)
-    return memory.fits()
+    eager = probe.scenario.model_copy(update={"compute": compute})
+    task = simulators.get_task(probe.scenario)
+    job = build_planned_job(probe.scenario, task, network_built=True)
+    _, memory = estimate_job_memory(eager, simulators.get_footprints(task), job, probe.held, probe.ops)
+    return memory.fits(mode)
 
 
 def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:

@@ -6,7 +6,6 @@ from array import array
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from simdist.communication.descriptors import ReceiveOp, SendOp
 from simdist.communication.event_log import EventLog
@@ -16,11 +15,9 @@ from simdist.planner.steps import StepEstimates, translate_meta_errors
 from simdist.program.mesh_shape import MeshShape
 from simdist.runs.builders import build_script, build_wiring
 from simdist.runs.replay.events import EventSteps
+from simdist.scenario import Scenario
+from simdist.schedules import Job
 from simdist.timing.event.types import Op
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
 
 
 def estimate_per_worker_steps(scenario: Scenario, job: Job, shortcuts: bool = True) -> StepEstimates:

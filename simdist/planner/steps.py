@@ -12,7 +12,7 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -23,12 +23,10 @@ from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.runs.builders import apply_wire_settings, build_program, build_wiring
 from simdist.runs.replay.lockstep import LockstepSteps
 from simdist.runs.replay.recording import OpSpan, RecordedSteps, Replay
+from simdist.scenario import Scenario
+from simdist.schedules import Job
 from simdist.schedules.schedule import schedules
 from simdist.timing.compute.roofline import OPTIMIZER, PASSES
-
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
-    from simdist.schedules import Job
 
 #: The phase of each kind of communication that belongs to a pass.
 _PHASE_OF_PURPOSE = {**BLOCKED_PASSES, "grad_reduce": PASSES[1]}

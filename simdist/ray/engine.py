@@ -25,13 +25,7 @@ from simdist.engines.ipc.base import Exchange, SingleBlockExchange
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
 from simdist.engines.ipc.socket_transport import SocketExchange
 from simdist.engines.ipc.torch_transport import Backend, TorchExchange
-from simdist.engines.lockstep import (
-    BlockResolver,
-    LockstepBlock,
-    PacingCallback,
-    Resolver,
-    StepOutcome,
-)
+from simdist.engines.lockstep import BlockResolver, LockstepBlock, PacingCallback, Resolver, StepOutcome
 from simdist.engines.step_reports import StepAssembler, StepReport, StepReporter
 from simdist.files.block_files import StoredBlock
 from simdist.machine.limits import MemoryNeed

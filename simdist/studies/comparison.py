@@ -12,11 +12,7 @@ from simdist.errors import InputError, SimdistError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
 from simdist.named_config import to_plain_data
-from simdist.results.compare.assumptions import (
-    format_changes,
-    list_changes,
-    split_request,
-)
+from simdist.results.compare.assumptions import format_changes, list_changes, split_request
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config

@@ -30,14 +30,7 @@ from simdist.runs.observers import SweepObserver
 from simdist.runs.reruns import warn_of_reuse
 from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.naming import LABEL, folder_name, value_label
-from simdist.runs.sweep.runner import (
-    Launcher,
-    Point,
-    diff_saved_scenario,
-    find_finished_points,
-    relabel,
-    run_points,
-)
+from simdist.runs.sweep.runner import Launcher, Point, diff_saved_scenario, find_finished_points, relabel, run_points
 from simdist.runs.user_code import pin_user_code
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import KINDS, Scenario, check_fits

@@ -24,13 +24,7 @@ from simdist.timing.graph.sections import find_sections
 from simdist.timing.graph.task_durations import TimedGraph
 from simdist.timing.graph.tasks import StepGraph, count_collectives
 from simdist.timing.overlap.barriers import has_known_barriers
-from simdist.timing.step_time import (
-    Interval,
-    StepSimulator,
-    StepTiming,
-    delay_workers,
-    summarize_times,
-)
+from simdist.timing.step_time import Interval, StepSimulator, StepTiming, delay_workers, summarize_times
 
 #: Fewer micro-batches are not worth omitting.
 MIN_OMITTED = 2

@@ -12,12 +12,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from torch.utils.data import default_collate
 
 from simdist.settings import Coerced, PositiveFloat, PositiveInt, resolve_absolute_path
-from simdist.workloads.callables import (
-    CallablePath,
-    import_and_seed,
-    import_path_of,
-    resolve_callable,
-)
+from simdist.workloads.callables import CallablePath, import_and_seed, import_path_of, resolve_callable
 from simdist.workloads.data.dataset_batching import DatasetBatches
 from simdist.workloads.data.dataset_items import limit_iterable
 from simdist.workloads.data.image_folder import ImageFolder, find_image_splits, review_unused

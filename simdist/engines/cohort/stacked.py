@@ -21,26 +21,14 @@ from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.chunked_collective_inputs import LazyValue
 from simdist.engines.cohort.deferred_gradients import DeferredGradients, DeferredValue
 from simdist.engines.cohort.gradients import ChunkSizer
-from simdist.engines.collective_ops import (
-    stacked_all_to_all,
-    stacked_chunks,
-    stacked_gather,
-    stacked_sum,
-)
+from simdist.engines.collective_ops import stacked_all_to_all, stacked_chunks, stacked_gather, stacked_sum
 from simdist.engines.forward_backward import evaluate_batches
 from simdist.engines.lockstep import Resolver, resolve_wave
 from simdist.engines.payload_encoding import GroupRanks, RequestCodec
 from simdist.errors import ProgramError
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Objective, Params, StackedLossFn, ValidationFn
-from simdist.program.requests import (
-    AllGather,
-    AllToAll,
-    Collective,
-    Reduce,
-    ReduceScatter,
-    Wave,
-)
+from simdist.program.requests import AllGather, AllToAll, Collective, Reduce, ReduceScatter, Wave
 from simdist.program.worker import WorkerOps
 
 LEADING_DIMS = {"replicas": 0, "shards": 1}

@@ -18,12 +18,7 @@ from simdist.communication.descriptors import SendOp
 from simdist.communication.event_log import EventLog, WorkerTurn
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
 from simdist.engines.dry_run import MetaDescriptors, MetaRandomMode, make_meta_worker
-from simdist.engines.event.payloads import (
-    decode_message,
-    describe_collective,
-    describe_receive,
-    encode_message,
-)
+from simdist.engines.event.payloads import decode_message, describe_collective, describe_receive, encode_message
 from simdist.engines.event.runner import ProgramSpec, WorkerRunner
 from simdist.engines.event.shared_calls import SharedCalls
 from simdist.program import MeshShape

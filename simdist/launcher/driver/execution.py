@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
@@ -74,7 +73,7 @@ def _attempt_launch(
     speed = MeasuredLaunch(settings, measured)
     spec = build_spec(settings)
     losses = read_losses(settings)
-    environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": _hash_script(spec), "notes": []}
+    environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": spec.hash_script(), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
     with create_run_folder(settings, out, environment) as (recorder, roll_back), ExitStack() as ranks:
         folder = recorder.folder
@@ -197,15 +196,6 @@ def _start_ranks(
     from simdist.launcher.driver.script_hosts import run_on_ray_hosts  # Imported lazily: it loads torch.
 
     return run_on_ray_hosts(spec, engine, ray_address, stdout)
-
-
-def _hash_script(spec: ScriptSpec) -> str | None:
-    if spec.module:
-        return None
-    try:
-        return hashlib.sha256(Path(spec.directory, spec.script).read_bytes()).hexdigest()
-    except OSError as error:
-        raise InputError(f"got the script {spec.script!r} ({error.strerror}); expected a Python file") from None
 
 
 def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:

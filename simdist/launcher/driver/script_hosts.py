@@ -6,7 +6,6 @@ The hosts exchange tensors directly. The driver polls the actors for the recorde
 
 from __future__ import annotations
 
-import hashlib
 import math
 import os
 import socket
@@ -15,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from multiprocessing.connection import wait
-from pathlib import Path
 from typing import NamedTuple
 
 from simdist.engines.ipc.rendezvous import SECRET_BYTES, PeerEndpoint, connect_peers
@@ -89,7 +87,7 @@ class HostActor(Actor):
         # Keep the script's name as the user wrote it where possible, because it becomes sys.argv[0].
         if _list_paths(self._spec)["script"] != local["script"]:
             self._spec = replace(self._spec, script=local["script"])
-        if _hash_script(self._spec) != digest:
+        if self._spec.hash_script() != digest:
             raise InputError(
                 f"got the script {spec.script!r}, which differs on {format_node_name()}; expected the same file "
                 "on all nodes: move it under the working directory, which is uploaded"
@@ -153,7 +151,7 @@ def run_on_ray_hosts(
     blocks = split_into_blocks(spec.workers, engine.actors, engine.workers_per_actor, default)
     with closing(ActorGroup(blocks, "cpu", address, spec.threads, _MEMORY_ADVICE)) as group:
         group.start(HostActor, blocks)
-        group.call("locate_script", spec, PortableConfig.pack(_list_paths(spec)), _hash_script(spec))
+        group.call("locate_script", spec, PortableConfig.pack(_list_paths(spec)), spec.hash_script())
         group.call("connect", group.open_listeners(engine.ports), os.urandom(SECRET_BYTES))
         notes = _describe_mixed_numerics(group)
         group.call("start")
@@ -205,7 +203,3 @@ def _list_paths(spec: ScriptSpec) -> dict[str, str | None]:
     """Return the absolute paths of the script's directory and of its file, which is None for a module."""
     script = None if spec.module else os.path.abspath(os.path.join(spec.directory, spec.script))
     return {"directory": os.path.abspath(spec.directory), "script": script}
-
-
-def _hash_script(spec: ScriptSpec) -> str | None:
-    return None if spec.module else hashlib.sha256(Path(spec.directory, spec.script).read_bytes()).hexdigest()

@@ -7,9 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.optimizers.low_rank.right_factor import (
-    RightFactorSettings,
-)
+from simdist.optimizers.low_rank.right_factor import RightFactorSettings
 
 
 class LowRankVariant(NamedTuple):

@@ -17,9 +17,7 @@ from matplotlib.patches import Patch
 from simdist.results.compare.best_method import TargetMap, find_bandwidth_spans, find_one_site_region
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.ranking import Ranking
-from simdist.results.figures.print_width import (
-    estimate_text_share,
-)
+from simdist.results.figures.print_width import estimate_text_share
 from simdist.results.figures.style import (
     GRAY,
     LINE_STYLES,

@@ -34,10 +34,7 @@ from simdist.results.figures.loss import (
 )
 from simdist.results.figures.pareto import plot_pareto
 from simdist.results.figures.pipeline_figures import draw_pipeline_timelines
-from simdist.results.figures.print_width import (
-    drawing_for_width,
-    fit_to_width,
-)
+from simdist.results.figures.print_width import drawing_for_width, fit_to_width
 from simdist.results.figures.rank_sweep import (
     collect_nu,
     find_rank_sweep,
@@ -48,10 +45,7 @@ from simdist.results.figures.rank_sweep import (
 )
 from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.figures.style import save_figure
-from simdist.results.figures.time_vs_bandwidth import (
-    plot_time_split,
-    plot_utilization_vs_bandwidth,
-)
+from simdist.results.figures.time_vs_bandwidth import plot_time_split, plot_utilization_vs_bandwidth
 from simdist.results.io.stored_mesh import has_pipeline
 from simdist.results.reporting.experiment_summary import summarize_assumptions
 from simdist.results.summary_tables.partition import collect_partitions

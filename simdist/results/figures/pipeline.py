@@ -13,9 +13,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch, Rectangle
 from matplotlib.ticker import FuncFormatter
 
-from simdist.results.figures.print_width import (
-    get_text_capacity,
-)
+from simdist.results.figures.print_width import get_text_capacity
 from simdist.results.figures.style import GRAY, WIDTH, add_legend_above, new_figure, time_scale, with_style
 from simdist.results.io.pipeline_timeline import PipelineTimeline, StageSpan
 

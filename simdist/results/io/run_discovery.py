@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
-from simdist.results.io.schemas import (
-    read_summary,
-)
+from simdist.results.io.schemas import read_summary
 
 #: marks a folder of tuning trials (:mod:`simdist.results.io.tuning_file`)
 TUNING_FILE = "tuning.json"

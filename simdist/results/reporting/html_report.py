@@ -39,11 +39,7 @@ from simdist.results.reporting.explorer_data import (
     build_explorer_data,
     build_target_data,
 )
-from simdist.results.reporting.headline import (
-    build_conclusion,
-    build_headline_table,
-    state_conclusion,
-)
+from simdist.results.reporting.headline import build_conclusion, build_headline_table, state_conclusion
 from simdist.results.summary_tables.alternatives import AS_STATED, build_fastest_table
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table

@@ -9,12 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.results.compare.assumptions import (
-    find_subjects,
-    flatten_assumptions,
-    list_changes,
-    select_retimings,
-)
+from simdist.results.compare.assumptions import find_subjects, flatten_assumptions, list_changes, select_retimings
 from simdist.results.compare.comparison import Comparison, compare_runs
 from simdist.results.compare.labels import join_labels
 from simdist.results.compare.timings import key_without_bandwidth, list_bandwidths

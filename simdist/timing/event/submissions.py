@@ -10,24 +10,10 @@ from operator import or_
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from simdist.communication.descriptors import (
-    CollectiveOp,
-    ReceiveOp,
-    SendOp,
-    StepOps,
-    WaveOps,
-    split_wave_stages,
-)
+from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, StepOps, WaveOps, split_wave_stages
 from simdist.timing.compute.kernel_contention import ContentionModel
 from simdist.timing.compute.roofline import ComputeModel
-from simdist.timing.event.types import (
-    Event,
-    Op,
-    OpPosition,
-    OpResult,
-    format_op,
-    format_workers,
-)
+from simdist.timing.event.types import Event, Op, OpPosition, OpResult, format_op, format_workers
 from simdist.timing.graph import step_items
 from simdist.timing.graph.background import detach_transfers
 from simdist.timing.graph.task_durations import TimedGraph, build_graph, time_tasks

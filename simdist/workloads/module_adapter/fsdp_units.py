@@ -14,14 +14,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from simdist.compute_types import PassOperators, add_operators, derive_backward
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.meta_shape_cache import EagerDispatchMode
-from simdist.workloads.flops import (
-    Completions,
-    FlopCounter,
-    again,
-    storage_of,
-    tensors_in,
-    unknown_work,
-)
+from simdist.workloads.flops import Completions, FlopCounter, again, storage_of, tensors_in, unknown_work
 from simdist.workloads.flops.zero_flop_ops import is_view
 from simdist.workloads.module_adapter.execution_order import (
     build_segments,
