@@ -193,3 +193,10 @@ def test_initial_values_are_freed_only_if_they_can_be_read_again(writable, tmp_p
     assert (reference() is None) == writable
     assert deepcopy(values).read()["x"].tolist() == [0, 1, 2, 3, 4]
     assert not list(tmp_path.iterdir())
+
+
+def test_adamw_in_blocks_keeps_its_bits_without_the_compiled_kernel(tmp_path, monkeypatch):
+    expected = train(tmp_path / "plain").summary["params_sha256"]
+    lower_thresholds(monkeypatch)
+    monkeypatch.setattr(adamw_kernel, "MIN_COMPILED_ELEMENTS", 10**9)
+    assert train(tmp_path / "blocks").summary["params_sha256"] == expected

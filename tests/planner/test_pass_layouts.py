@@ -3,10 +3,11 @@
 import pytest
 
 from simdist import Scenario
-from simdist.planner.core import SimulatorCache
+from simdist.errors import InputError
+from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.layout_search import LayoutSearch
 from simdist.planner.memory_fit import probe_memory
-from simdist.planner.pass_layouts import PassLayout, list_all_layouts, list_smaller_layouts
+from simdist.planner.pass_layouts import PassLayout, bound_step_seconds, list_all_layouts, list_smaller_layouts
 from simdist.scenario.overrides import override
 
 MODEL = {"name": "decoder", "width": 64, "depth": 2, "heads": 2, "hidden": 128, "vocabulary": 256, "context": 64}
@@ -84,3 +85,19 @@ def test_a_faster_layout_needs_sixteen_percent_of_spare_memory(headroom, batch):
     scenario = override(build(batch=1, accumulate=8, shards=1), {"compute.memory": round(headroom * needed)})
     _, fit = LayoutSearch(scenario, [*KEEP_CHECKPOINTING, "compute.software"], cache).plan_fastest(scenario)
     assert fit.settings["workload.batch"] == batch
+
+
+@pytest.mark.parametrize("matmul", [None, "fp8"])
+def test_the_bound_of_a_step_is_the_time_of_its_passes_in_their_dtype(matmul):
+    settings = {"workload.width": 4096, "workload.context": 4096, "precision.param_dtype": "bfloat16"}
+    scenario = override(build(shards=1), {**settings, **({"precision.matmul": matmul} if matmul else {})})
+    cache = SimulatorCache()
+    job, _ = cache.record(scenario, cache.get_task(scenario))
+    busy = plan(scenario, cache).busy
+    assert bound_step_seconds(scenario, job, "none") == pytest.approx(busy["forward"] + busy["backward"])
+
+
+def test_a_plan_outside_lockstep_is_limited_by_the_product_of_its_sizes():
+    sizes = {"mesh.replicas": 64, "steps": 128, "accumulate": 33, "schedule": "gossip"}
+    with pytest.raises(InputError, match=r"270,?336"):
+        plan(override(build(shards=1), sizes))

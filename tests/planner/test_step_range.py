@@ -8,7 +8,7 @@ import pytest
 
 from simdist.planner.core import RunEstimate, plan
 from simdist.planner.model_scenarios import build_plan_scenarios
-from simdist.planner.step_range import HIGH, LOW, could_tie, estimate_step_range
+from simdist.planner.step_range import HIGH, LOW, could_tie, count_critical_seconds, estimate_step_range
 from simdist.scenario import Scenario
 
 
@@ -73,3 +73,8 @@ def test_a_tie_allows_for_slower_transfers_and_half_of_the_optimizers_time(step,
     # The leader may take 10 + 0.28 * 5 + 0.25 seconds, and the other method 0.3 seconds less per equal batch.
     leader = build_estimate(10, 5, optimizer=0.5)
     assert could_tie(leader, build_estimate(step, 10, optimizer=1.2, batch=2)) == ties
+
+
+def test_without_stages_only_the_compute_time_is_critical() -> None:
+    estimate = plan_teacher(mesh={"replicas": 2, "shards": 1}, compute={"mfu": 0.4, "speeds": {1: 0.25}})
+    assert count_critical_seconds(estimate) == estimate.split["compute_seconds"] > sum(estimate.busy.values())

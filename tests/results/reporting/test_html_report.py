@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -139,3 +140,8 @@ def test_latex_has_the_table_for_a_column_and_any_other_by_its_name(
         assert re.findall(r"\\label{tab:(\w+)}", capsys.readouterr().out) == expected
     with pytest.raises(InputError, match=r"--table: got 'time'.*'times'\?"):
         report_command([tmp_path], tmp_path / "out", chosen="time")
+
+
+def test_both_final_losses_are_defined_from_the_summaries() -> None:
+    run = SimpleNamespace(finished=True, summary={"final_train_loss_is": "a mean"})
+    assert reports._loss_definitions([run]) == {"Training loss": "a mean", "Validation loss": "not recorded"}
