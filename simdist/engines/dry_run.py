@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from simdist.codecs import payload_bytes
 from simdist.communication.descriptors import CollectiveOp, StepOps, WaveOps
@@ -198,13 +199,15 @@ VALUE_READS = {
     *(getattr(Tensor, name) for name in ("allclose", "equal", "is_nonzero", "item", "numpy", "tolist")),
     *(torch.allclose, torch.equal, torch.is_nonzero),
 }
+#: Functions that would answer meta indices into a real table with a real tensor of arbitrary values.
+_LOOKUPS = {Tensor.__getitem__, Tensor.gather, Tensor.index_select, torch.gather, torch.index_select}
 
 
 class MetaRandomMode(TorchFunctionMode):
     """A torch function mode that makes ``rand`` and ``randn`` calls with a generator return meta tensors.
 
     Sampling real values for a model with 405e9 parameters would take hours. The mode also tracks reads of tensor
-    values, and caches the shapes that repeated calls return.
+    values, caches the shapes that repeated calls return, and lets constant tables on the CPU meet meta tensors.
 
     Attributes:
         read: Whether the program has read a tensor value, such as a step counter, since this flag was last reset.
@@ -218,12 +221,30 @@ class MetaRandomMode(TorchFunctionMode):
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         self.read |= func in VALUE_READS
-        if not kwargs:
-            return func(*args) if func in _SHAPES.bypassed else _SHAPES.call(func, args, {})
-        options = dict(kwargs)
+        options = dict(kwargs) if kwargs else {}
         if func in (torch.rand, torch.randn) and options.pop("generator", None) is not None:
             options["device"] = META
-        return _SHAPES.call(func, args, options)
+        elif func in _LOOKUPS and args and _is_table(args[0]) and _has_meta((args, options)):
+            args = (args[0].to(META), *args[1:])
+        try:
+            return func(*args) if not options and func in _SHAPES.bypassed else _SHAPES.call(func, args, options)
+        except RuntimeError:
+            if not _has_meta((args, options)) or not any(map(_is_table, tree_leaves((args, options)))):
+                raise
+            moved = tree_map_only(Tensor, lambda x: x.to(META), (args, options))
+            result = func(*moved[0], **moved[1])
+            pairs = zip(tree_leaves((args, options)), tree_leaves(moved), strict=True)
+            if any(_is_table(table) and copy._version for table, copy in pairs):
+                raise  # the call has written to a copy, which the caller would never see
+            return result
+
+
+def _is_table(x: Any) -> bool:
+    return isinstance(x, Tensor) and not x.is_meta
+
+
+def _has_meta(values: Any) -> bool:
+    return any(isinstance(x, Tensor) and x.is_meta for x in tree_leaves(values))
 
 
 @contextmanager
