@@ -8,8 +8,8 @@ from typing import Literal, NamedTuple, TypeAlias, get_args
 
 #: Operation class. ``training``: matmuls of the forward and backward passes; ``products``: other large matmuls;
 #: ``solves``: triangular solves with many right-hand sides; ``factorisation``: QR, Cholesky and SVD; ``elementwise``:
-#: pointwise operations.
-OpClass: TypeAlias = Literal["training", "products", "solves", "factorisation", "elementwise"]
+#: pointwise operations; ``host_copy``: a copy of ``memory_bytes`` between the device and its host.
+OpClass: TypeAlias = Literal["training", "products", "solves", "factorisation", "elementwise", "host_copy"]
 
 #: Dtype of a matmul's operands. "" selects the device's fastest dtype of at least 16 bits.
 MatmulDtype: TypeAlias = Literal["", "float8", "float16", "bfloat16", "tf32", "float32", "float64"]
@@ -22,7 +22,7 @@ ATTENTION_BLOCK = 128
 ATTENTION_BACKWARD = 2.5
 #: Elementwise operators read their saved inputs as well as the gradient, so they move about twice as much in backward.
 ELEMENTWISE_BACKWARD = 2.0
-_LAUNCH_PARTS = ("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls")
+_OPTIONAL_PARTS = ("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls", "logits")
 
 
 def to_matmul_dtype(dtype: object) -> MatmulDtype:
@@ -141,10 +141,11 @@ class PassOperators(NamedTuple):
         weights: Elements of the weights and weight gradients.
         calls: Number of matmuls and attention kernels.
         tuned_attention: The part of ``attention_executed`` in kernels for the GPU's architecture, such as those of
-            FlashAttention 3. Only a launch knows this and the following parts.
+            FlashAttention 3. Only a launch knows this and the next three parts.
         compiled_attention: The part of the other attention that is under ``torch.compile``.
         compiled_activations: The part of ``activations`` that is under ``torch.compile``.
         compiled_calls: The same for ``calls``.
+        logits: The part of ``activations`` that only a cross entropy reads. A launch does not know it.
     """
 
     attention_flops: float = 0.0
@@ -157,6 +158,7 @@ class PassOperators(NamedTuple):
     compiled_attention: float = 0.0
     compiled_activations: float = 0.0
     compiled_calls: float = 0.0
+    logits: float = 0.0
 
     def mark_compiled(self) -> PassOperators:
         """Return the same operators under ``torch.compile``."""
@@ -167,8 +169,8 @@ class PassOperators(NamedTuple):
         )
 
     def serialize(self) -> dict[str, float]:
-        """Return the totals by name, without the parts that only a launch knows if they are zero."""
-        return {name: total for name, total in self._asdict().items() if total or name not in _LAUNCH_PARTS}
+        """Return the totals by name, without the parts of other totals that are zero."""
+        return {name: total for name, total in self._asdict().items() if total or name not in _OPTIONAL_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
         """Return the operators of ``factor`` such passes."""
@@ -202,9 +204,11 @@ def derive_backward(
     executed = ATTENTION_BACKWARD * forward.attention_executed
     matmul_flops = forward_flops - forward.attention_flops
     ratio = (backward_flops - attention) / matmul_flops if matmul_flops > 0 else attention_ratio
-    activations = ELEMENTWISE_BACKWARD * forward.activations
     return forward.scale(ratio)._replace(
-        attention_flops=attention, attention_executed=executed, activations=activations
+        attention_flops=attention,
+        attention_executed=executed,
+        activations=ELEMENTWISE_BACKWARD * forward.activations,
+        logits=ELEMENTWISE_BACKWARD * forward.logits,
     )
 
 

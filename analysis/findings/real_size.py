@@ -25,6 +25,8 @@ LATENCIES = ("30ms", "1ms")
 RATES = list_rates(1e8, 1e11)
 #: What ``simdist plan`` recommends for a long link, whose connections the defaults of Linux and NCCL would limit.
 _CONNECTIONS = {"network.window": "1GiB", "network.collectives": "nccl(buffer=64MiB)"}
+#: The constants of GPU time with which the committed tables were planned.
+_COMPUTE = {"compute.fit": 1}
 _PLANNED_RATE = 1e9
 
 
@@ -44,7 +46,7 @@ def plan_arms(
     for name, layout in MODELS.items():
         model = presets.get(name).model
         arms = build_settings(model.width, model.tied)
-        common: dict[str, Any] = {"wire.grads": "bf16", "wire.factors": "bf16", **layout}
+        common: dict[str, Any] = {"wire.grads": "bf16", "wire.factors": "bf16", **_COMPUTE, **layout}
         if quick:
             common["workload.depth"] = 1
         for label in exact:

@@ -13,7 +13,7 @@ from simdist.scenario import ATTACK, COMPRESSION, NETWORK, OPTIMIZER, OVERLAP, S
 from simdist.scenario.privacy import NOISE, PrivacySettings
 from simdist.scenario.schema_docs import describe_settings
 from simdist.settings import Settings
-from simdist.timing.compute.device_specs import CUSTOM, devices
+from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
 from simdist.timing.compute.settings import STRAGGLERS
 from simdist.tracking import trackers
 
@@ -33,7 +33,9 @@ def _devices() -> Rows:
         "user-defined device: set compute.peak_flops, peak_memory and memory; uses one FLOP rate and no launch "
         "overhead unless peaks, products, factorisation or launch are set"
     )
-    return [*((name, device.summary) for name, device in devices.items()), (CUSTOM, custom_summary)]
+    gpu_summary = "a GPU on PCIe from its data sheet: set compute.peak_flops (16 bits), peak_memory and memory"
+    presets = ((name, device.summary) for name, device in devices.items())
+    return [*presets, (CUSTOM_GPU, gpu_summary), (CUSTOM, custom_summary)]
 
 
 def _models() -> Rows:

@@ -10,6 +10,7 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from simdist.compat.compute_settings import upgrade_compute
 from simdist.compat.scenarios import infer_release, translate_keys, upgrade_stored_scenario
 
 _TEXT = {"format": "auto", "parts": "auto", "field": "text", "repeat": False}
@@ -129,6 +130,8 @@ def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
             _fill(section, added)
     if _ignores_software(upgraded):
         upgraded["compute"]["software"] = None
+    if isinstance(compute := upgraded.get("compute"), dict):
+        upgraded["compute"] = upgrade_compute(compute) or compute
     for (name, choice), keys in _RECENT_BY_CHOICE.items():
         if isinstance(section := upgraded.get(name), dict) and _get_choice(section) == choice:
             _fill(section, dict.fromkeys(keys.split()))

@@ -126,6 +126,7 @@ class Job:
         transforms: What changes each gradient before it is clipped, such as privacy and SAM.
         sharding: What the shards divide (``mesh.sharding``).
         defers_replica_sync: Whether ``sync_every`` applies only to shards, and replicas average once per step.
+        offloads: Whether the state of an outer optimizer stays in host memory between its steps.
     """
 
     task: Task
@@ -164,6 +165,7 @@ class Job:
     transforms: tuple[GradientTransform, ...] = ()
     sharding: Sharding = "full"
     defers_replica_sync: bool = False
+    offloads: bool = False
 
     @property
     def gradient_rule(self) -> GradientRule | None:

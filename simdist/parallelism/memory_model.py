@@ -82,11 +82,13 @@ class ElementSizes(NamedTuple):
         own: The dtype in which parameters are stored and updated.
         working: The compute dtype of forward and backward.
         reduced: The dtype in which gradients are reduced.
+        frozen: The dtype in which frozen parameters are stored; None if it is ``own``.
     """
 
     own: int
     working: int
     reduced: int
+    frozen: int | None = None
 
 
 class _UnitElements(NamedTuple):
@@ -236,14 +238,23 @@ class MemoryTracker:
                 now.whole.clear()
 
     def _gather(self, unit: UnitLayout) -> None:
-        if self._shards > 1 or self._widths.working != self._widths.own:
+        widths = self._widths
+        if self._shards > 1:
             self._now.whole.setdefault(unit.name, self._size(unit))
+        elif widths.working != widths.own:
+            uncast = self._count_frozen(unit) * widths.working if widths.frozen == widths.working else 0
+            self._now.whole.setdefault(unit.name, self._size(unit) - uncast)
 
     def _count_resident_bytes(self, unit: UnitLayout) -> float:
         """Return the bytes of a unit's whole parameters, less the worker's shards of those without a master copy."""
         widths = self._widths
         masters = self._numels[unit.name].grad_shards if widths.working != widths.own else 0.0
-        return self._size(unit) - (unit.shard_numel - masters) * widths.own
+        narrower = self._count_frozen(unit) * (widths.own - (widths.frozen or widths.own))
+        return self._size(unit) - (unit.shard_numel - masters) * widths.own + narrower
+
+    def _count_frozen(self, unit: UnitLayout) -> float:
+        """Return the elements of the worker's shards of a unit's frozen parameters."""
+        return sum(piece.size for piece in unit.pieces if not piece.trained)
 
     def _complete(self, unit: UnitLayout, micro: int, gather_buffers: float, reduces: bool) -> None:
         """Reduce a unit's finished gradients, or accumulate them until the last micro-batch."""

@@ -58,6 +58,7 @@ class Outer:
 
     def __init__(self, job: Job, replica: Replica, units: Sequence[Unit] | None = None) -> None:
         self.replica = replica
+        self._offloads = job.offloads
         self.layout = build_outer_layout(job, units)
         rates = {name: a.rule.lr for a in self.layout.assignments for name in a.parameters}
         self.reduction = Reduction(self.layout, Compressions(job.compressions.replicas), lambda name, step: rates[name])
@@ -79,8 +80,10 @@ class Outer:
     @uniform
     async def mean(self, worker: Worker, state: OuterLoopState, step: int) -> tuple[OuterLoopState, Values]:
         """Average the pseudo-gradient (parameter change since the last sync) over replicas; return state and mean."""
+        await self._copy_offloaded(worker, state.anchor, state.memories)
         change = self.change(state, self.replica.local(state.trained, state.trained.params))
         mean, memories = await self.reduction.average(change, state.memories, "outer_sync", worker, step)
+        await self._copy_offloaded(worker, memories)
         return state._replace(memories=memories), mean
 
     async def update(
@@ -91,6 +94,7 @@ class Outer:
         Args:
             matrix_scale: A further factor on the learning rate of a matrix optimizer, but not of its auxiliary one.
         """
+        await self._copy_offloaded(worker, state.anchor, state.outer)
         assignments = self.layout.assignments
         grads = self.layout.stack(mean)
         states = await prepare_updates(assignments, state.anchor, grads, state.outer, worker)
@@ -105,7 +109,14 @@ class Outer:
             for a, x, grad, rule, lr in zip(assignments, state.anchor, grads, states, rates, strict=True)
         ]
         results = await update_together(assignments, updates, worker)
+        await self._copy_offloaded(worker, results)
         return state._replace(anchor=[x for x, _ in results], outer=[rule for _, rule in results])
+
+    async def _copy_offloaded(self, worker: Worker, *parts: Any) -> None:
+        """Simulate the time of moving offloaded state to the device or back. It passes through in small pieces."""
+        if self._offloads:
+            size = sum(worker.ops.own_bytes(x) for x in iter_tensors(parts))
+            await worker.labelled("optimizer", "outer").compute(0, "offload", memory_bytes=size, work="host_copy")
 
     @uniform
     async def apply(

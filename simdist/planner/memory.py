@@ -33,6 +33,7 @@ from simdist.timing.compute.device_specs import SAFETY_MARGIN as SAFETY_MARGIN
 from simdist.timing.compute.device_specs import judge_memory
 from simdist.timing.compute.roofline import OPTIMIZER
 from simdist.workloads.fused_kernel_memory import fusing_loss
+from simdist.workloads.transformers import Transformers
 from simdist.workloads.workload import Footprint
 
 #: A model's :meth:`Task.footprints`, possibly cached.
@@ -104,6 +105,8 @@ class PeakMemory:
         chosen: the activation checkpointing mode of the run.
         device: the device's capacity, or None if unknown.
         known: whether the workload reports its activation sizes. If not, activations count as zero.
+        offloaded: bytes that the worker keeps in host memory, which are not part of ``held``.
+        has_narrow_frozen_weights: whether frozen weights count in fewer bytes than trained ones.
     """
 
     held: Mapping[str, float]
@@ -111,6 +114,8 @@ class PeakMemory:
     chosen: Checkpointing
     device: float | None
     known: bool = True
+    offloaded: float = 0.0
+    has_narrow_frozen_weights: bool = False
 
     def peak(self, way: Checkpointing | None = None) -> MemorySnapshot:
         """Return the snapshot with the highest memory use in a step."""
@@ -156,6 +161,7 @@ class PeakMemory:
             "in_use_bytes": {way: self.in_use(way) for way in self.moments},
             "reserved_bytes": {way: self.reserved(way) for way in self.moments},
             "device_bytes": self.device,
+            **({"host_bytes": self.offloaded} if self.offloaded else {}),
             "verdict": self.verdict,
         }
 
@@ -195,7 +201,14 @@ def estimate_memory(
 ) -> PeakMemory:
     """Estimate the peak memory of one worker, given its share of the parameters and the job of its stage, if any."""
     working = resolve_compute_dtype(scenario)
-    widths = ElementSizes(scenario.torch_dtype.itemsize, working.itemsize, resolve_reduce_dtype(scenario).itemsize)
+    own_size = scenario.torch_dtype.itemsize
+    frozen = sum(piece.size for piece in layout.pieces.values() if not piece.trained)
+    frozen_size = resolve_frozen_dtype(scenario).itemsize if frozen else own_size
+    widths = ElementSizes(own_size, working.itemsize, resolve_reduce_dtype(scenario).itemsize, frozen_size)
+    held = dict(held)
+    if frozen_size != own_size:
+        held["parameters"] -= frozen * (own_size - frozen_size)
+    offloaded = held.pop("outer", 0.0) if getattr(scenario.schedule, "offload", False) else 0.0
     footprints = cache(partial(_measure_for, scenario, measure, working))
     chosen = scenario.activation_checkpointing
     ahead = scenario.overlap.gathered_ahead
@@ -210,14 +223,15 @@ def estimate_memory(
 
     moments = SnapshotsByMode(footprints, track, chosen)
     known = footprints(chosen) is not None
-    return PeakMemory(dict(held), moments, chosen, scenario.compute.smallest.memory_bytes, known)
+    device = scenario.compute.smallest.memory_bytes
+    return PeakMemory(held, moments, chosen, device, known, offloaded, frozen_size != own_size)
 
 
 def estimate_unfused_loss_bytes(
     scenario: Scenario, measure: FootprintFn, job: Job, held: Sequence[Mapping[str, float]], ops: Sequence[StepOps]
 ) -> float | None:
     """Return the reserved bytes with PyTorch's own cross-entropy, or None if the scenario already assumes it."""
-    if not scenario.compute.fuses_loss:
+    if not scenario.compute.fuses_loss or scenario.compute.loss_chunks > 1:
         return None
     eager = scenario.model_copy(update={"compute": scenario.compute.model_copy(update={"software": "eager"})})
     return estimate_job_memory(eager, measure, job, held, ops)[1].reserved()
@@ -226,9 +240,33 @@ def estimate_unfused_loss_bytes(
 def _measure_for(
     scenario: Scenario, measure: FootprintFn, dtype: torch.dtype, mode: Checkpointing
 ) -> Sequence[Footprint] | None:
-    """Return the footprints with the loss of the scenario's ``compute.software``."""
+    """Return the footprints with the loss of the scenario's ``compute.software`` and ``compute.loss_chunks``."""
     with fusing_loss(scenario.compute.fuses_loss):
-        return measure(dtype, mode)
+        footprints = measure(dtype, mode)
+    if not footprints or scenario.compute.loss_chunks == 1:
+        return footprints
+    with fusing_loss(False):
+        has_cross_entropy = measure(dtype, mode) != footprints
+    *others, last = footprints
+    return (*others, _chunk_loss(last, scenario.compute.loss_chunks)) if has_cross_entropy else footprints
+
+
+def _chunk_loss(head: Footprint, chunks: int) -> Footprint:
+    """Return the footprint of a head with a fused loss if only one chunk of its logits and of their gradient exists."""
+    logits = head.held
+    chunk = logits / chunks
+    backward = max(head.backward - logits, head.gradients) + 2 * chunk
+    return Footprint(head.forward - logits + chunk, head.kept - logits, 0.0, backward, head.gradients)
+
+
+def resolve_frozen_dtype(scenario: Scenario) -> torch.dtype:
+    """Return the dtype of frozen weights: that of the passes if a Hugging Face checkpoint's is no wider."""
+    working = resolve_compute_dtype(scenario)
+    if working.itemsize < scenario.torch_dtype.itemsize and isinstance(scenario.workload, Transformers):
+        stored = getattr(scenario.workload.load_config(), "dtype", None)
+        if isinstance(stored, torch.dtype) and stored.itemsize <= working.itemsize:
+            return working
+    return scenario.torch_dtype
 
 
 def resolve_compute_dtype(scenario: Scenario) -> torch.dtype:

@@ -18,7 +18,7 @@ from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
 from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
-from simdist.timing.compute.device_specs import devices
+from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, PCIE, devices
 from simdist.timing.overlap import Dataflow
 
 #: Keys whose values are shown without a ``key=`` prefix.
@@ -77,11 +77,20 @@ def build_plan_scenarios(
         if uses_defaults:
             scenarios[name] = override(scenarios[name], select_schedule(scenarios[name], overrides))
         if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
-            scenario = scenarios[name]
-            # A bare model trains in mixed precision, even if its schedule uses wire.params only to encode messages.
-            if scenario.computes_in != "bfloat16" and "precision" in scenario.schedule.trains:
-                scenarios[name] = override(scenario, {"precision.param_dtype": "bfloat16"})
+            scenarios[name] = _select_mixed_precision(scenarios[name])
     return scenarios
+
+
+def _select_mixed_precision(scenario: Scenario) -> Scenario:
+    """Return a bare model's scenario with passes in bfloat16, or in float16 if a GPU has only that."""
+    compute = scenario.compute
+    peaks = [own.sheet.peaks for own in map(compute.resolve_group, compute.groups)] or [compute.sheet.peaks]
+    dtype = "float16" if any("float16" in one and "bfloat16" not in one for one in peaks) else "bfloat16"
+    if dtype == "float16":
+        scenario = override(scenario, {"wire.params": "fp16"})
+    # Some schedules use wire.params only to encode messages.
+    is_unset = scenario.computes_in != dtype and "precision" in scenario.schedule.trains
+    return override(scenario, {"precision.param_dtype": dtype}) if is_unset else scenario
 
 
 def vary_scenario(base: Scenario, changes: Mapping[str, Any]) -> Scenario:
@@ -112,6 +121,8 @@ def _server_defaults(overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the default intra-server link settings for the selected device and topology."""
     device = str(overrides.get("compute.device"))
     defaults = SERVER_DEFAULTS.get(device, {})
+    if device in (CUSTOM, CUSTOM_GPU):
+        defaults = {"network.server_bandwidth": 8 * PCIE}
     # Plans with a given MFU keep the servers on which that MFU was calibrated, and get a note instead.
     if device in devices.names() and "compute.mfu" not in overrides and (links := devices.get(device).links):
         defaults = {"network.server_bandwidth": 8 * links, **defaults}

@@ -97,7 +97,7 @@ def check_scalable(compute: ComputeSettings) -> None:
 
 def describe_fast_cluster(timed: HasTimingConfig, device: str | None = None) -> dict[str, Any]:
     """Return the network of servers with a fast link per GPU, for ``device`` or else the device of ``timed``."""
-    links = (timed.compute.sheet if device is None else devices.get(device)).links
+    links = (timed.compute.sheet if device in (None, timed.compute.device) else devices.get(device)).links
     return {**FAST_CLUSTER, **({} if links is None else {"server_bandwidth": 8 * links})}
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from simdist.errors import InputError
 from simdist.runs.batch_split import describe_groups, list_worker_speeds
 from simdist.scenario import Scenario
-from simdist.timing.compute.settings import find_fastest_device
+from simdist.timing.compute.settings import describe_fastest_device
 
 
 def build_one_site_overrides(scenario: Scenario) -> dict[str, Any] | None:
@@ -55,9 +55,10 @@ def select_sites(scenario: Scenario, sites: list[list[int]]) -> dict[str, Any]:
             for group, members in groupby(site, groups.__getitem__)
         ]
         # Selecting another device resets its settings, but these apply to all groups.
-        common = scenario.compute.model_dump(mode="json", exclude_defaults=True, exclude={"speeds", "stragglers"})
+        own = {"speeds", "stragglers", "peak_flops", "peak_memory"}
+        common = scenario.compute.model_dump(mode="json", exclude_defaults=True, exclude=own)
         overrides |= {f"compute.{key}": value for key, value in common.items()}
-        overrides |= {**describe_groups(kept), "compute.device": find_fastest_device(kept)}
+        overrides |= {**describe_groups(kept), **describe_fastest_device(kept)}
     return overrides
 
 

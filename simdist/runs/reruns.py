@@ -16,6 +16,7 @@ from simdist.results.io.schemas import Environment, FileSchema, read_json, read_
 from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_initial_revision, list_corrections
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
+from simdist.timing.compute.uncertainty import read_speed_settings
 
 #: The versions that had no ``compute.software``.
 _VERSIONS_WITHOUT_SOFTWARE = ("0.1.", "0.2.", "0.3.")
@@ -50,15 +51,16 @@ def warn_of_reuse(folder: Path) -> None:
 
 
 def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], None]) -> Scenario:
-    """Return ``base`` timed by its MFU if the runs in ``folder`` predate ``compute.software``, so that all compare."""
-    if base.compute.software != "fused":
-        return base
+    """Return ``base`` timed like the runs of earlier releases in ``folder``, so that all compare."""
     for run in find_run_folders(folder):
         with suppress(InputError):  # the command reports damage if it needs this run
-            if _began_without_software(run):
+            if base.compute.software == "fused" and _began_without_software(run):
                 if base.compute.sheet.kernels is not None:
                     notify(f"note: {folder} is from an earlier release, so new runs are also timed by compute.mfu")
                 return override(base, {"compute.software": None})
+            if read_speed_settings(read_yaml(run / "scenario.yaml").get("compute", {})).fit < base.compute.fit:
+                notify(f"note: {folder} is from an earlier release, so new runs are also timed with compute.fit=1")
+                return override(base, {"compute.fit": 1})
     return base
 
 

@@ -12,6 +12,7 @@ from simdist.errors import InputError, suggest
 from simdist.files.text_reader import read_text
 from simdist.files.yaml_io import parse_yaml
 from simdist.scenario.validation_errors import truncated_repr, validate_settings
+from simdist.timing.compute.device_specs import CUSTOM_GPU, devices
 from simdist.timing.compute.settings import WorkerGroup
 from simdist.units import parse_rate, parse_time
 
@@ -24,7 +25,8 @@ LINK_KEYS = {"download": "network.bandwidth", "upload": "network.upload", "laten
 SERVER_DEFAULTS: dict[str, dict[str, Any]] = {
     "a100": {"network.server_bandwidth": "1920Gbit/s", "network.collectives": "nccl(gpu=a100)"},
 }
-_SITE_KEYS = ("gpus", *LINK_KEYS, "memory", "mfu", "name")
+_DEVICE_KEYS = ("memory", "mfu", "peak_flops", "peak_memory")
+_SITE_KEYS = ("gpus", *LINK_KEYS, *_DEVICE_KEYS, "name")
 _SHORT_KEYS = {"down": "download", "up": "upload"}
 _GPUS = re.compile(r"(?:(\d{1,9})\s*x\s*)?([a-z].*)")
 
@@ -80,8 +82,11 @@ def _parse_site(site: object, where: str) -> SiteSpec:
             raise ValueError(f"got gpus {gpus!r}; expected a count and a device, such as 8xh100")
     except ValueError as error:
         raise InputError(f"{where}: {error}") from None
-    group = {key: parse_yaml(str(values[key]), where) for key in ("memory", "mfu") if values.get(key) is not None}
-    group |= {"workers": int(match[1] or 1), "device": match[2].replace(" ", "")}
+    group = {key: parse_yaml(str(values[key]), where) for key in _DEVICE_KEYS if values.get(key) is not None}
+    device = match[2].replace(" ", "")
+    if device not in devices.names() and group.keys() & {"peak_flops", "peak_memory"}:
+        device = CUSTOM_GPU
+    group |= {"workers": int(match[1] or 1), "device": device}
     return SiteSpec(validate_settings(WorkerGroup, group, where), link, str(values.get("name") or ""))
 
 

@@ -13,8 +13,7 @@ from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.batch_split import describe_groups, split_batch
 from simdist.runs.site_specs import SiteSpec, parse_link
 from simdist.scenario import Scenario
-from simdist.timing.compute.device_specs import devices
-from simdist.timing.compute.settings import find_fastest_device
+from simdist.timing.compute.settings import ComputeSettings, describe_fastest_device
 
 #: Settings that give the rate of the links between sites, directly or from a file.
 _RATE_KEYS = ("network.bandwidth", "network.trace")
@@ -138,7 +137,9 @@ class SiteLayout:
                     f"--link: got no download rate for site {number}; expected one for this site, as in --site "
                     "8xh100,1Gbit/s,30ms, or for all, as in --link 1Gbit/s,30ms"
                 )
-            if "network.server_bandwidth" not in given and (rate := devices.get(spec.gpus.device).links):
+            if "network.server_bandwidth" not in given and (
+                rate := ComputeSettings().resolve_group(spec.gpus).sheet.links
+            ):
                 link["network.server_bandwidth"] = 8 * rate
         for key, list_key in _LIST_KEYS.items():
             first, *_ = values = [link.get(key) for link in links]
@@ -156,4 +157,4 @@ def _describe_gpus(specs: tuple[SiteSpec, ...]) -> dict[str, Any]:
     first, *others = (one.device_settings for one in groups)
     if all(other == first for other in others):
         return {f"compute.{key}": value for key, value in first.items()}
-    return {"compute.device": find_fastest_device(groups), **describe_groups(groups)}
+    return {**describe_fastest_device(groups), **describe_groups(groups)}

@@ -108,6 +108,7 @@ def _build_device_model(compute: ComputeSettings, timed: HasTimingConfig) -> Com
         links=compute.sheet.links,
         operators=operators,
         pass_scale=compute.scale or 1.0,
+        host_bytes_per_second=compute.sheet.host_link,
     )
 
 

@@ -106,7 +106,7 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         return override(override(scenario, {key: changes[key] for key in changes if key not in indexed}), indexed)
     data: dict[str, Any] = {key: getattr(scenario, key) for key in type(scenario).model_fields}
     changes = {canonicalize_key(key, value): to_plain_data(value, scenario.kinds) for key, value in changes.items()}
-    changes = complete_speed_settings(changes, "compute.")
+    changes = complete_speed_settings(changes, "compute.", getattr(data.get("compute"), "software", None))
     for section, (choice, _) in SECTION_SELECTORS.items():  # Saved scenarios refer to files by absolute path.
         if isinstance(name := changes.get(f"{section}.{choice}"), str):
             changes[f"{section}.{choice}"] = to_absolute_import_path(name)

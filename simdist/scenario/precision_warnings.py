@@ -43,6 +43,11 @@ def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
             yield f"precision.matmul: {lacking[0]} has no float8 matmuls, so they are timed as without it"
         else:
             yield "precision.matmul: fp8 only changes the time of the passes, not their values, bytes or memory"
+    if scenario.computes_in == "bfloat16":
+        for own in _list_devices(compute):
+            if own.sheet.kernels and "bfloat16" not in own.sheet.peaks:
+                yield f"{own.device} has no bfloat16, so its passes are timed in float32; float16 would be faster"
+                break
     if compute.software not in (None, "fused") and compute.operator_model is None:
         cause = "compute.mfu is set" if compute.sheet.kernels else f"{compute.device} is not a GPU preset"
         yield f"compute.software: {compute.software} does not affect the times, because {cause}"

@@ -19,7 +19,7 @@ from simdist.network.topology import Topology, topologies
 from simdist.program import MeshShape
 from simdist.program.transfer_labels import ExchangeOptions
 from simdist.settings import Coerced, PositiveInt, Settings
-from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_device
+from simdist.timing.compute.settings import STRAGGLERS, ComputeSettings, find_fastest_group
 from simdist.timing.overlap import Overlap, overlaps
 
 NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
@@ -233,7 +233,7 @@ def _check_worker_groups(timed: HasTimingConfig) -> None:
         raise ValueError(
             f"compute.groups: got {count} workers for {timed.mesh.describe_size()}; expected {timed.workers}"
         )
-    if compute.device != (fastest := find_fastest_device(compute.groups)):
+    if compute.device != (fastest := find_fastest_group(compute.groups).device):
         raise ValueError(
             f"compute.device: got {compute.device!r}, but compute.groups gives each worker's device; expected the "
             f"fastest of them, {fastest!r}"

@@ -76,7 +76,7 @@ def test_float8_is_faster_only_where_the_device_has_it():
 def test_a_fused_loss_keeps_no_float32_logits():
     eager, fused, legacy = (plan({"compute.software": name}).memory.in_use() for name in ("eager", "fused", None))
     logits = 4 * 2048 * 128256
-    assert eager == legacy
+    assert fused == legacy
     assert eager - fused == pytest.approx(10 * logits, rel=0.1)
 
 
@@ -175,3 +175,8 @@ def test_a_plan_says_if_it_fits_only_with_a_fused_loss(memory, software, warns):
     assert estimate.memory.fits()
     assert estimate.unfused_loss_bytes == (unfused if software == "fused" else None)
     assert any("fused loss" in line for line in summarize_plan(estimate, None, None)) == warns
+
+
+def test_the_logits_of_the_loss_are_counted_apart():
+    passes = [op for wave in plan({}).ops[0] for op in wave if getattr(op, "operators", None)]
+    assert sum(op.operators.logits for op in passes) == 3 * 4 * 2048 * 128256

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -12,29 +13,39 @@ from simdist.scenario import Scenario
 
 GIB = 2**30
 SERVER_GPUS = 8
-#: ``compute.software`` by framework. All others derive from Megatron-LM.
-_SOFTWARE = {"nanotron": "eager", "composer-fsdp1": "fused", "nemo-automodel": "fused"}
+#: ``compute.software`` by framework, in place of the column ``software``. Without either, it derives from Megatron-LM.
+_SOFTWARE = {"nanotron": "eager", **dict.fromkeys(("composer-fsdp1", "nemo-automodel", "llmq"), "fused")}
+#: Runs whose time is only an upper bound.
+_BOUNDS = ("covenant-inner",)
 _MODEL_KEYS = ("width", "depth", "heads", "kv_heads", "head_dim", "hidden", "vocabulary", "experts", "active_experts")
 
 
 def read_runs(folder: Path) -> pd.DataFrame:
     """Return the rows of all tables, with the further columns ``source``, ``software`` and ``held_out``.
 
-    Each source's model sizes are sorted by width, and every second one is held out. So is a source with only one size.
+    A table is one source, unless its column ``origin`` names several. The model sizes of a one-source table are
+    sorted by width, and every second one is held out. So is such a table with only one size.
     """
     tables = []
     for file in sorted(folder.glob("*.csv")):
-        table = pd.read_csv(file).assign(source=file.stem)
+        table = pd.read_csv(file)
+        if "special" in table:  # these runs need options that the columns lack
+            continue
         widths = sorted(set(table.width))
-        tables.append(table.assign(held_out=table.width.isin(widths[1::2] or widths)))
+        if "origin" in table:
+            tables.append(table.assign(source=table.origin, held_out=table.id.isin(_BOUNDS)))
+        else:
+            held_out = table.width.isin(widths[1::2] or widths)
+            tables.append(table.assign(source=file.stem, held_out=held_out, software="megatron", settings="{}"))
     runs = pd.concat(tables, ignore_index=True)
     runs = runs[runs.accumulate >= runs.cp]  # see _describe_layout
-    return runs.assign(software=runs.framework.map(_SOFTWARE).fillna("megatron"))
+    return runs.assign(software=runs.framework.map(_SOFTWARE).fillna(runs.software))
 
 
 def build_scenario(run: Any, changes: dict[str, Any]) -> Scenario:
     """Return the plan that is nearest to a run, with further settings."""
-    settings = {**_describe_model(run), **_describe_layout(run), **_describe_hardware(run), **changes}
+    settings = {**_describe_model(run), **_describe_layout(run), **_describe_hardware(run)}
+    settings |= json.loads(run.settings) | changes
     (scenario,) = build_plan_scenarios("llama3-8b", settings, {}).values()
     return scenario
 

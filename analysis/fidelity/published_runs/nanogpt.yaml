@@ -1,6 +1,7 @@
 # Small GPTs with DDP on 8-H100 servers: an optimizer comparison, and strong scaling of a fixed batch.
 
 - table: "modded-nanogpt, 124M, optimizers"
+  software: fused
   source: "KellerJordan/modded-nanogpt, records/track_1_short/2024-10-29_Optimizers/*.txt at f411b3d346aa (last line: step_avg)"
   date: 2024-10-29
   stated: &speedrun "DDP on 8 H100; 64 sequences of 1,024 tokens a GPU; 12 blocks of width 768, 6 heads, vocabulary 50,304, tied head; autocast to bfloat16, compiled; embedding and head by Adam"
@@ -18,6 +19,7 @@
     - {run: Distributed Shampoo, milliseconds: 179.31, not_priced: simdist has no such rule}
 
 - table: "modded-nanogpt, 1.5B, optimizers"
+  software: fused
   source: "KellerJordan/modded-nanogpt, records/track_1_short/2024-10-20_ScaleUp1B/*.txt at f411b3d346aa (last line: step_avg)"
   date: 2024-10-20
   stated: "the same with 52 blocks of width 1,536 and 12 heads; 60 sequences a GPU and step, 10 at a time with AdamW and 12 with Muon"
@@ -31,6 +33,7 @@
     - {run: Muon, milliseconds: 1719.17, settings: {workload.batch: 12, accumulate: 5, optimizer.name: muon}}
 
 - table: "Modal, nanoGPT 124M, one batch on 1 to 8 servers"
+  software: fused
   source: "modal-labs/multinode-training-guide, nanoGPT/README.md at 59793e9; 8 servers: pull request 27 there"
   date: 2025-05-28
   stated: "DDP on servers of 8 H100 with RDMA (EFA); 768 sequences of 1,024 tokens a step, 12 at a time (train.py); bfloat16, compiled"

@@ -51,6 +51,7 @@ class Table(NamedTuple):
         parameters: the model's parameter count, if published.
         counted: FLOPs per GPU and step, by the formula behind the source's ``tflops``.
         runs: the runs, of which the first calibrates the MFU.
+        software: the ``compute.software`` that the source states, if any.
     """
 
     title: str
@@ -61,6 +62,7 @@ class Table(NamedTuple):
     parameters: int | None
     counted: float | None
     runs: Sequence[Run]
+    software: str | None = None
 
     @property
     def repository(self) -> str:
@@ -94,4 +96,6 @@ def table_of(data: Mapping[str, Any]) -> Table:
     ]
     day = data["date"] if isinstance(data["date"], date) else date.fromisoformat(data["date"])
     facts = (data.get("parameters"), data.get("counted"))
-    return Table(data["table"], data["source"], day, data["stated"], data["assumed"], *facts, runs)
+    return Table(
+        data["table"], data["source"], day, data["stated"], data["assumed"], *facts, runs, data.get("software")
+    )

@@ -2,6 +2,7 @@
 # `reserved` is the allocator's total, which torchtitan logs.
 
 - table: "torchtitan, Llama 3.1 8B, eager"
+  software: eager
   source: &report "pytorch/torchtitan, benchmarks/llama3_h100_202412_torchtitan.md at b5bcd76c66d0, tables 1 and 3"
   date: 2024-12-26
   stated: &hosts "FSDP2; 2 sequences a GPU; selective activation checkpointing; hosts of 8 H100 (96 GB, HBM2e, 500 W) with NVLink and 400 Gbit/s of RDMA a GPU"
@@ -17,6 +18,7 @@
     - {run: 128 GPUs, tokens: 5605, reserved: 67.0, settings: {mesh.shards: 128}}
 
 - table: "torchtitan, Llama 3.1 8B, compiled"
+  software: fused
   source: *report
   date: 2024-12-26
   stated: *hosts
@@ -63,6 +65,7 @@
       settings: {workload.context: 8192, workload.batch: 1, activation_checkpointing: full}
 
 - table: "torchtitan, Llama 7B on 8 H100, compiled"
+  software: fused
   source: &fsdp2 "https://github.com/pytorch/torchtitan/pull/165 (description)"
   date: 2024-03-26
   stated: &setup "FSDP2 on 8 H100, 8 sequences of 2,048 tokens a GPU, parameters in bfloat16, gradients reduced in float32; the GPU has 95.04 GiB"
@@ -76,6 +79,7 @@
     - {run: nothing recomputed, tokens: 9200, reserved: 90.28}
 
 - table: "torchtitan, Llama 7B on 8 H100, eager"
+  software: eager
   source: *fsdp2
   date: 2024-03-26
   stated: *setup

@@ -147,6 +147,10 @@ GPU_PROPERTIES = {
     "l40s": DeviceProperties("NVIDIA L40S", 8, 9, 142, 1536),
     "a40": DeviceProperties("NVIDIA A40", 8, 6, 84, 1536),
     "rtx4090": DeviceProperties("NVIDIA GeForce RTX 4090", 8, 9, 128, 1536),
+    "l4": DeviceProperties("NVIDIA L4", 8, 9, 58, 1536),
+    "a6000": DeviceProperties("NVIDIA RTX A6000", 8, 6, 84, 1536),
+    "rtx5090": DeviceProperties("NVIDIA GeForce RTX 5090", 12, 0, 170, 1536),
+    "rtx3090": DeviceProperties("NVIDIA GeForce RTX 3090", 8, 6, 82, 1536),
     "v100": DeviceProperties("Tesla V100-SXM2-32GB", 7, 0, 80),
 }
 

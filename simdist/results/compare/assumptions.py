@@ -23,7 +23,7 @@ from simdist.timing.compute.uncertainty import read_speed_settings
 #: The key that selects each section's class, whose other keys mean nothing for another class.
 _SELECTORS = {"network": "topology", "compute": "device", "overlap": "policy"}
 #: Keys that are no assumption on time: the axis of a report, pacing and the size of the memory.
-_NEUTRAL_KEYS = ("network.bandwidth", "network.mode", "compute.memory")
+_NEUTRAL_KEYS = ("network.bandwidth", "network.mode", "compute.memory", "compute.loss_chunks")
 
 
 # --- choosing among retimings --------------------------------------------------------------------------------------
@@ -147,7 +147,8 @@ def _flatten(run: Run, conditions: Mapping[str, Any]) -> dict[str, Any]:
     settings = flatten_config(conditions)
     # Only one of these two applies. A recording without operators is timed by its MFU under any software.
     by_operator = read_speed_settings(conditions["compute"]).operator_model and run.lists_operators
-    settings.pop("compute.mfu" if by_operator else "compute.software", None)
+    for key in ("mfu",) if by_operator else ("software", "fit", "uses_mfu"):
+        settings.pop(f"compute.{key}", None)
     return {key: value for key, value in settings.items() if key not in _NEUTRAL_KEYS and value not in (None, [])}
 
 

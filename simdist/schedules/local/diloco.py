@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, ClassVar
 
 from pydantic import Field, ValidationInfo, field_validator
@@ -10,6 +11,7 @@ from pydantic import Field, ValidationInfo, field_validator
 from simdist.optimizers import SGD
 from simdist.optimizers.base import Rule
 from simdist.optimizers.config import OptimizerSetting
+from simdist.parallelism.job import Job
 from simdist.schedules.local.outer_loop import OuterLoopProgram, OuterLoopSchedule
 from simdist.schedules.schedule import Conflicts, schedules
 from simdist.settings import PositiveInt
@@ -38,17 +40,24 @@ class DiLoCo(OuterLoopSchedule):
         every: Steps between synchronizations (H in the paper, which uses 500).
         outer: The outer optimizer, run at a constant learning rate. Any optimizer works; settings given without a
             ``name`` override those of the default, SGD with Nesterov momentum.
+        offload: Keep the anchor, the outer optimizer's state and compression residuals in host memory. Each round then
+            waits for their copies: the anchor twice to the device and once back, and the others once each way.
     """
 
     name: str = "diloco"
     every: PositiveInt = 100
     outer: OptimizerSetting = Field(default_factory=lambda: SGD(**OUTER_DEFAULTS))
+    offload: bool = False
 
+    saved_if_changed: ClassVar[frozenset[str]] = OuterLoopSchedule.saved_if_changed | {"offload"}
     conflicts: ClassVar[Conflicts] = {"outer_modes": "evaluates the parameters that its outer optimizer trains"}
 
     @property
     def outer_optimizer(self) -> Rule:
         return self.outer
+
+    def averages(self, axis: str, job: Job) -> Job:
+        return replace(super().averages(axis, job), offloads=self.offload)
 
     @field_validator("outer", mode="before")
     @classmethod

@@ -14,6 +14,9 @@ from simdist.registry import Registry
 
 #: Safety margin: published FSDP2 runs reserved up to this multiple of the estimate (pytorch/torchtitan#165: 28.9 GiB).
 SAFETY_MARGIN = 1.16
+#: Bytes per second that NCCL assumes for 16 lanes of PCIe 4 (v2.30.7, src/graph/topo.h). Each generation doubles it.
+PCIE = 24e9
+
 #: Fallback dtype for matmuls if a device has no hardware support for a dtype.
 _FALLBACK_DTYPES: Mapping[MatmulDtype, MatmulDtype] = {
     "float8": "bfloat16",
@@ -44,6 +47,7 @@ class KernelRates:
             or None if all software is assumed to have them.
         sustained: The speed of kernels during training, which is less if the GPU reaches its power limit. It is
             relative to an A100, and was fitted together with the constants of the software.
+        is_guess: Whether no measurement on this chip supports these rates.
     """
 
     matmul: float
@@ -53,6 +57,7 @@ class KernelRates:
     call_seconds: float
     sustained: float
     source: str
+    is_guess: bool = False
 
 
 @dataclass(frozen=True)
@@ -75,6 +80,7 @@ class DeviceSpec:
             collective runs at the rate ``links``.
         links: bytes per second per direction that collectives move through one device of a server, or None if unknown.
         kernels: the rates by which passes are timed, or None if they run at ``compute.mfu``.
+        host_link: bytes per second of a copy between the device's memory and its host's.
     """
 
     peaks: Mapping[MatmulDtype, float]
@@ -87,6 +93,7 @@ class DeviceSpec:
     contention: SourcedValue
     links: float | None
     kernels: KernelRates | None = None
+    host_link: float = PCIE
 
     def matmul_dtype(self, format: MatmulDtype) -> MatmulDtype:
         """Return the dtype in which this device runs matmuls requested in ``format``.
@@ -120,6 +127,8 @@ class DeviceSpec:
 
 
 CUSTOM = "custom"
+#: A GPU that is given by its data sheet.
+CUSTOM_GPU = "custom-gpu"
 
 devices: Registry[DeviceSpec] = Registry("device")
 
@@ -142,12 +151,24 @@ _LIKE_H100 = SourcedValue(0.68, "guess: as on H100")
 _KERNEL_TIMINGS = "fitted to bfloat16 timings in ai-dynamo/aiconfigurator at 095f58a51c4c"
 _A100_KERNELS = KernelRates(0.90, 0.48, 0.48, 1.1, 4.7e-6, 1.0, _KERNEL_TIMINGS)
 #: FlashAttention-2 reaches 35 % of this GPU's peak (Shah et al., arXiv 2407.08608).
-_H100_KERNELS = KernelRates(1.0, 0.67, 0.35, 0.72, 3.1e-6, 0.80, _KERNEL_TIMINGS)
-_B200_KERNELS = KernelRates(0.89, 0.53, None, 0.93, 2.7e-6, 0.56, _KERNEL_TIMINGS)
-_KERNELS_LIKE_A100 = replace(_A100_KERNELS, source="guess: as on A100")
+_H100_KERNELS = KernelRates(1.0, 0.67, 0.35, 0.72, 3.1e-6, 0.76, _KERNEL_TIMINGS)
+_B200_KERNELS = KernelRates(0.89, 0.53, None, 0.93, 2.7e-6, 0.63, _KERNEL_TIMINGS)
+_KERNELS_LIKE_A100 = replace(_A100_KERNELS, source="guess: as on A100", is_guess=True)
+_L40S_KERNELS = replace(_A100_KERNELS, sustained=0.64, source="as on A100, scaled to published training runs")
+#: With a float32 accumulator, these tensor cores run at half rate, so that all else in a kernel matters half as much.
+_GEFORCE_KERNELS = KernelRates(
+    0.95, 0.65, 0.65, 1.1, 4.7e-6, 1.35, "derived from A100, scaled to published training runs"
+)
+_KERNELS_LIKE_RTX4090 = replace(_GEFORCE_KERNELS, source="guess: as on RTX 4090", is_guess=True)
 #: Scaled by the ratio of the two GPUs' efficiencies on their best shapes, 0.514 / 0.803.
 _MI300X_KERNELS = replace(
-    _H100_KERNELS, matmul=0.64, attention=0.43, portable_attention=0.22, sustained=1.0, source="guess: scaled from H100"
+    _H100_KERNELS,
+    matmul=0.64,
+    attention=0.43,
+    portable_attention=0.22,
+    sustained=1.0,
+    source="guess: scaled from H100",
+    is_guess=True,
 )
 
 # -- factorizations ---------------------------------------------------------------------------------------------------
@@ -169,9 +190,11 @@ _LAUNCH = SourcedValue(
 
 # -- contention between collectives and passes ------------------------------------------------------------------------
 
-#: Bandwidth that NCCL assumes between the GPUs of a server: NVLink or PCIe 4 (v2.30.7, src/graph/topo.h).
-_B200_LINKS, _HOPPER_LINKS, _A100_LINKS, _V100_LINKS, _PCIE = 18 * 40.1e9, 18 * 20.6e9, 12 * 20e9, 6 * 20e9, 24e9
-
+#: Bandwidth that NCCL assumes between the GPUs of a server with NVLink (v2.30.7, src/graph/topo.h).
+_B200_LINKS = 18 * 40.1e9
+_HOPPER_LINKS = 18 * 20.6e9
+_A100_LINKS = 12 * 20e9
+_V100_LINKS = 6 * 20e9
 #: With overlap, GPT and Llama steps on 4 A100, H100, MI250 or MI210 GPUs took 1.189 times as long as their passes
 #: alone, and 1.102 times longer again without overlap. So 0.19 of the 0.31 spent on communication was not hidden.
 _NVLINK = SourcedValue(0.6, "guess: average loss of full training steps on 4 GPUs (arXiv 2507.03114)")
@@ -190,6 +213,27 @@ _HOPPER: Mapping[MatmulDtype, float] = {
     "float32": 67e12,
     "float64": 67e12,
 }
+
+
+def _list_peaks(
+    half: float, tf32: float, float32: float, float64: float, float8: float | None = None
+) -> dict[MatmulDtype, float]:
+    peaks: dict[MatmulDtype, float] = {"float8": float8} if float8 else {}
+    return {**peaks, "bfloat16": half, "float16": half, "tf32": tf32, "float32": float32, "float64": float64}
+
+
+def describe_pcie_gpu(
+    peaks: Mapping[MatmulDtype, float],
+    bandwidth: float | None,
+    memory: float | None,
+    source: str,
+    kernels: KernelRates = _KERNELS_LIKE_A100,
+    bus: float = PCIE,
+) -> DeviceSpec:
+    """Return a GPU without NVLink from its data sheet, given its memory's bytes per second and bytes."""
+    rate = _estimate_factorization_rate(peaks["float32"])
+    return DeviceSpec(peaks, bandwidth, memory, source, _LIKE_H100, rate, _LAUNCH, _NO_NVLINK, bus, kernels, bus)
+
 
 for _name, _device in {
     "b200": DeviceSpec(
@@ -210,6 +254,7 @@ for _name, _device in {
         _NVLINK,
         _B200_LINKS,
         _B200_KERNELS,
+        2 * PCIE,
     ),
     "h200": DeviceSpec(
         _HOPPER,
@@ -222,6 +267,7 @@ for _name, _device in {
         _NVLINK,
         _HOPPER_LINKS,
         replace(_H100_KERNELS, source="guess: as on H100"),
+        2 * PCIE,
     ),
     "h100": DeviceSpec(
         _HOPPER,
@@ -234,6 +280,7 @@ for _name, _device in {
         _NVLINK,
         _HOPPER_LINKS,
         _H100_KERNELS,
+        2 * PCIE,
     ),
     "a100": DeviceSpec(
         {"bfloat16": 312e12, "float16": 312e12, "tf32": 156e12, "float32": 19.5e12, "float64": 19.5e12},
@@ -265,56 +312,55 @@ for _name, _device in {
         SourcedValue(0.79, "fraction of hideable time lost when large matmuls overlap collectives: arXiv 2412.14335"),
         7 * 48e9,  # ROCm/rccl#1210
         _MI300X_KERNELS,
+        2 * PCIE,
     ),
-    "l40s": DeviceSpec(
-        {
-            "float8": 733e12,
-            "bfloat16": 362.05e12,
-            "float16": 362.05e12,
-            "tf32": 183e12,
-            "float32": 91.6e12,
-            "float64": 1.43e12,
-        },
+    "l40s": describe_pcie_gpu(
+        _list_peaks(362.05e12, 183e12, 91.6e12, 1.43e12, 733e12),
         864e9,
         48e9,
         "NVIDIA L40S data sheet, GDDR6; float64: 1/64 of float32",
-        _LIKE_H100,
-        _estimate_factorization_rate(91.6e12),
-        _LAUNCH,
-        _NO_NVLINK,
-        _PCIE,
-        _KERNELS_LIKE_A100,
+        _L40S_KERNELS,
     ),
-    "a40": DeviceSpec(
-        {"bfloat16": 149.7e12, "float16": 149.7e12, "tf32": 74.8e12, "float32": 37.4e12, "float64": 0.584e12},
+    "l4": describe_pcie_gpu(
+        _list_peaks(121e12, 60e12, 30.3e12, 0.473e12, 242.5e12),
+        300e9,
+        24e9,
+        "NVIDIA L4 data sheet, GDDR6; float64: 1/64 of float32",
+        replace(_L40S_KERNELS, source="guess: as on L40S", is_guess=True),
+    ),
+    "a40": describe_pcie_gpu(
+        _list_peaks(149.7e12, 74.8e12, 37.4e12, 0.584e12),
         696e9,
         48e9,
         "NVIDIA A40 data sheet, GDDR6; float64: 1/64 of float32",
-        _LIKE_H100,
-        _estimate_factorization_rate(37.4e12),
-        _LAUNCH,
-        _NO_NVLINK,
-        _PCIE,
-        _KERNELS_LIKE_A100,
     ),
-    "rtx4090": DeviceSpec(
-        {
-            "float8": 330.3e12,
-            "bfloat16": 165.2e12,
-            "float16": 165.2e12,
-            "tf32": 82.6e12,
-            "float32": 82.6e12,
-            "float64": 1.29e12,
-        },
+    "a6000": describe_pcie_gpu(
+        _list_peaks(154.8e12, 77.4e12, 38.7e12, 0.605e12),
+        768e9,
+        48e9,
+        "NVIDIA Ampere GA102 architecture white paper, RTX A6000, GDDR6",
+    ),
+    "rtx5090": describe_pcie_gpu(
+        _list_peaks(209.5e12, 104.8e12, 104.8e12, 1.64e12, 419e12),
+        1.792e12,
+        32e9,
+        "NVIDIA RTX Blackwell GPU architecture white paper, with float32 accumulate, GDDR7",
+        _KERNELS_LIKE_RTX4090,
+        2 * PCIE,
+    ),
+    "rtx4090": describe_pcie_gpu(
+        _list_peaks(165.2e12, 82.6e12, 82.6e12, 1.29e12, 330.3e12),
         1.008e12,
         24e9,
         "NVIDIA Ada GPU architecture white paper, with float32 accumulate, GDDR6X",
-        _LIKE_H100,
-        _estimate_factorization_rate(82.6e12),
-        _LAUNCH,
-        _NO_NVLINK,
-        _PCIE,
-        _KERNELS_LIKE_A100,
+        _GEFORCE_KERNELS,
+    ),
+    "rtx3090": describe_pcie_gpu(
+        _list_peaks(71e12, 35.6e12, 35.6e12, 0.556e12),
+        936e9,
+        24e9,
+        "NVIDIA Ampere GA102 architecture white paper, with float32 accumulate, GDDR6X",
+        _KERNELS_LIKE_RTX4090,
     ),
     "v100": DeviceSpec(
         {"float16": 125e12, "float32": 15.7e12, "float64": 7.8e12},
@@ -327,6 +373,7 @@ for _name, _device in {
         _NVLINK,
         _V100_LINKS,
         _KERNELS_LIKE_A100,
+        PCIE / 2,
     ),
     "cpu-core": DeviceSpec(
         {"float32": 96e9},

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple, TypeAlias, cast
+from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import MatmulDtype, PassOperators
@@ -35,6 +35,8 @@ class Software(NamedTuple):
             within every block; None if it is the same.
         compiles: Whether it includes ``torch.compile``. What a launch has seen under it then has
             ``COMPILED_ACCESSES``, and attention at the rate of the device's kernels.
+        logit_accesses: Replaces ``activation_accesses`` for the logits; None if it is the same. A fused loss reads them
+            in forward, and reads and writes them in backward. This is not fitted.
     """
 
     matmul: float
@@ -46,20 +48,24 @@ class Software(NamedTuple):
     fuses_loss: bool = False
     split_host_seconds: float | None = None
     compiles: bool = False
+    logit_accesses: float | None = None
 
 
 SOFTWARE: Mapping[SoftwareName, Software] = {
-    "eager": Software(1.08, 1.0, 6.0, 2.0, 168e-6),
-    # The only runs that are bound by their host are eager and tensor-parallel. This default has their host time, less
-    # the factor of 1.15 by which it is faster on their other runs.
-    "fused": Software(1.06, 1.54, 3.9, 2.0, 80e-6, fuses_loss=True, split_host_seconds=146e-6, compiles=True),
-    "megatron": Software(0.93, 0.80, 6.2, 0.78, 80e-6, tuned_attention=True, fuses_loss=True),
+    "eager": Software(1.26, 1.28, 6.0, 2.3, 177e-6),
+    # Eager and fused code call the same matmul and attention kernels.
+    "fused": Software(
+        1.26, 1.28, 2.98, 1.08, 109e-6, fuses_loss=True, split_host_seconds=181e-6, compiles=True, logit_accesses=1.0
+    ),
+    "megatron": Software(1.17, 0.85, 5.03, 0.71, 80e-6, tuned_attention=True, fuses_loss=True, logit_accesses=1.0),
 }
 #: ``activation_accesses`` under ``torch.compile``, which joins the operators between two matmuls into a kernel that
 #: reads one's result and writes the other's operand. This is not fitted.
 COMPILED_ACCESSES = 2.0
 #: Time of the arithmetic of float8 matmuls, relative to that at the same share of the peak as in 16 bits.
-FLOAT8_FACTOR = 0.96
+FLOAT8_FACTOR = 0.93
+#: The share of the shorter of a matmul's arithmetic and memory traffic that the longer does not hide.
+EXPOSED_TRAFFIC = 0.39
 #: Rate of an optimizer's 16-bit matmuls relative to ``DeviceSpec.matmul_efficiency``, which is that of batched and
 #: compiled Newton-Schulz steps. Fitted to the timings in microsoft/dion at de21d36b9cb9, ``qr/benchmark.ipynb``.
 NEWTON_SCHULZ_FACTOR = 0.6
@@ -69,11 +75,11 @@ _TYPICAL_PASS = ComputeOp(4.1e12, operators=PassOperators(5.5e11, 2.8e11, 9.7e8,
 _ITEM_BYTES: Mapping[str, int] = {"tf32": 4, "float32": 4, "float64": 8}
 
 
-def select_software(name: SoftwareName, rates: KernelRates) -> Software:
+def select_software(name: str, rates: KernelRates, table: Mapping[Any, Software] = SOFTWARE) -> Software:
     """Return the constants of a kind of software on a GPU."""
     if rates.portable_attention is not None:
-        return SOFTWARE[name]
-    return SOFTWARE[name]._replace(attention=SOFTWARE["megatron"].attention, tuned_attention=True)
+        return table[name]
+    return table[name]._replace(attention=table["megatron"].attention, tuned_attention=True)
 
 
 @dataclass(frozen=True)
@@ -90,6 +96,9 @@ class OperatorModel:
     memory_bytes_per_second: float
     tf32: bool = False
     float8_factor: float = FLOAT8_FACTOR
+    exposed_traffic: float = EXPOSED_TRAFFIC
+    #: ``Software.attention`` for the GPU's own kernels, which Megatron-LM always calls.
+    tuned_attention_factor: float = SOFTWARE["megatron"].attention
 
     def estimate_seconds(self, op: ComputeOp) -> float:
         """Return the duration of a pass that has ``operators``."""
@@ -97,6 +106,8 @@ class OperatorModel:
         software = self.software
         compiled = op.operators.compiled_activations if software.compiles else 0.0
         accesses = software.activation_accesses * (op.operators.activations - compiled) + COMPILED_ACCESSES * compiled
+        if software.logit_accesses is not None:
+            accesses -= (software.activation_accesses - software.logit_accesses) * op.operators.logits
         accesses += software.weight_accesses * op.operators.weights
         elementwise = accesses * _ITEM_BYTES.get(op.format, 2) / self.memory_bytes_per_second
         kernels = self._estimate_matmul_seconds(op) + self._estimate_attention_seconds(op) + elementwise
@@ -123,8 +134,11 @@ class OperatorModel:
             arithmetic *= self.float8_factor
         # This term makes narrow matmuls, and attention over short sequences, less efficient.
         traffic = rates.traffic * operators.operands * _ITEM_BYTES.get(op.format, 2)
-        matmul = arithmetic + traffic / self.device.memory_bytes_per_second + rates.call_seconds * operators.calls
-        return self.software.matmul * (matmul / rates.sustained)
+        memory = traffic / self.device.memory_bytes_per_second
+        hidden = (1 - self.exposed_traffic) * min(arithmetic, memory)
+        matmul = arithmetic + memory - hidden + rates.call_seconds * operators.calls
+        sustained = min(rates.sustained, self.software.matmul / rates.matmul)  # no arithmetic exceeds the peak
+        return self.software.matmul * (matmul / sustained)
 
     def _estimate_attention_seconds(self, op: ComputeOp) -> float:
         operators = op.operators
@@ -145,7 +159,7 @@ class OperatorModel:
         return (
             software.attention * time_kernels(others, rates.portable_attention)
             + time_kernels(compiled, rates.portable_attention)
-            + time_kernels(operators.tuned_attention, rates.attention)
+            + self.tuned_attention_factor * time_kernels(operators.tuned_attention, rates.attention)
         )
 
     def _get_peak(self, format: MatmulDtype) -> float:

@@ -45,6 +45,7 @@ class ComputeModel:
         by_worker: the model of each worker's own device and batch share; empty if this one describes all workers.
         operators: times the passes by kind of operator; None times them at the rate of ``training`` work.
         pass_scale: factor on the estimated time of the passes.
+        host_bytes_per_second: the rate of copies between the device and its host.
     """
 
     flops_per_second: float
@@ -62,6 +63,7 @@ class ComputeModel:
     by_worker: tuple[ComputeModel, ...] = ()
     operators: OperatorModel | None = None
     pass_scale: float = 1.0
+    host_bytes_per_second: float = math.inf
 
     def get_worker_model(self, worker: int) -> ComputeModel:
         """Return the model that times a worker's operations, before its slowdown factor."""
@@ -87,6 +89,8 @@ class ComputeModel:
         measured = None if self.codecs is None else self.codecs.seconds(op)
         if measured is not None:
             return measured
+        if op.work == "host_copy":
+            return op.memory_bytes / self.host_bytes_per_second
         arithmetic = op.flops / self.rates.get((op.work, op.format), self.flops_per_second)
         launches = op.kernels * self.launch_seconds
         if self.memory_bytes_per_second is None:

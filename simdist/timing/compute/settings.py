@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 from typing_extensions import Self
 
+from simdist.compat.compute_settings import upgrade_compute
 from simdist.compute_types import MATMUL_DTYPES, MatmulDtype
 from simdist.errors import suggest
 from simdist.named_config import ComponentKind
@@ -28,7 +29,8 @@ from simdist.settings import (
     resolve_absolute_path,
 )
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
-from simdist.timing.compute.device_specs import CUSTOM, DeviceSpec, SourcedValue, devices
+from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, DeviceSpec, SourcedValue, describe_pcie_gpu, devices
+from simdist.timing.compute.first_fit import build_first_model
 from simdist.timing.compute.operator_model import (
     NEWTON_SCHULZ_FACTOR,
     SOFTWARE,
@@ -48,13 +50,18 @@ SOLVE_EFFICIENCY = 0.5
 DEFAULT_MFU = 0.4
 
 
-def complete_speed_settings(given: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the ``given`` settings, in which either of ``mfu`` and ``software`` resets the other if that is absent."""
-    mfu = f"{prefix}mfu"
-    software = f"{prefix}software"
-    if mfu in given:
-        return {software: None, **given}
-    return {mfu: DEFAULT_MFU, **given} if given.get(software) else dict(given)
+def complete_speed_settings(given: Mapping[str, Any], prefix: str = "", software: str | None = None) -> dict[str, Any]:
+    """Return the ``given`` settings with a record of whether ``mfu`` or ``software`` times the passes.
+
+    Args:
+        software: The value so far. Under a given MFU, any but the default is kept, because it decides the memory.
+    """
+    mfu_key = f"{prefix}mfu"
+    software_key = f"{prefix}software"
+    if mfu_key in given:
+        software = given.get(software_key, None if software == "fused" else software)
+        return {software_key: software, f"{prefix}uses_mfu": software is not None, **given}
+    return {mfu_key: DEFAULT_MFU, f"{prefix}uses_mfu": False, **given} if given.get(software_key) else dict(given)
 
 
 def _keyword_or_path(value: str) -> str:
@@ -62,7 +69,7 @@ def _keyword_or_path(value: str) -> str:
 
 
 def _check_device(device: str, *others: str) -> str:
-    if device not in (known := [*devices.names(), *others]):
+    if device not in (known := [*devices.names(), CUSTOM_GPU, *others]):
         raise ValueError(
             f"got unknown device {device!r}; expected one of {', '.join(known)}.{suggest(device.lower(), known)}"
         )
@@ -74,10 +81,11 @@ class WorkerGroup(Settings):
 
     Attributes:
         workers: number of workers.
-        device: a preset from ``simdist list devices``.
+        device: a preset from ``simdist list devices``, or ``custom-gpu``.
         mfu: model FLOPs utilization; null uses ``compute.software`` or ``compute.mfu``.
         memory: memory size of one worker; null uses ``compute.memory``, or else the device's.
         batch_share: fraction of ``workload.batch`` x ``accumulate`` that each worker trains on in a step.
+        peak_flops, peak_memory: the data sheet of a ``custom-gpu``, as in ``compute``.
     """
 
     workers: PositiveInt
@@ -85,16 +93,37 @@ class WorkerGroup(Settings):
     mfu: PositiveFraction | None = None
     memory: Bytes | None = None
     batch_share: PositiveFraction = 1.0
+    peak_flops: PositiveFloat | None = None
+    peak_memory: PositiveFloat | None = None
+
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"peak_flops", "peak_memory"})
+
+    @model_validator(mode="after")
+    def _check_data_sheet(self) -> WorkerGroup:
+        if {self.peak_flops is None, self.peak_memory is None} != {self.device != CUSTOM_GPU}:
+            raise ValueError(
+                f"got device {self.device!r} with peak_flops {self.peak_flops} and peak_memory {self.peak_memory}; "
+                f"expected both for {CUSTOM_GPU}, and neither for a preset"
+            )
+        return self
 
     @property
     def device_settings(self) -> dict[str, Any]:
         """The ``compute`` settings that the group replaces."""
-        return {key: value for key in ("device", "mfu", "memory") if (value := getattr(self, key)) is not None}
+        keys = ("device", "mfu", "memory", "peak_flops", "peak_memory")
+        return {key: value for key in keys if (value := getattr(self, key)) is not None}
 
 
-def find_fastest_device(groups: Collection[WorkerGroup]) -> str:
-    """Return the groups' device with the highest peak FLOP/s, which ``compute.device`` must name."""
-    return max(sorted(group.device for group in groups), key=lambda device: devices.get(device).peak())
+def find_fastest_group(groups: Collection[WorkerGroup]) -> WorkerGroup:
+    """Return the group with the highest peak FLOP/s, whose device ``compute.device`` must name."""
+    ordered = sorted(groups, key=lambda group: group.device)
+    return max(ordered, key=lambda group: group.peak_flops or devices.get(group.device).peak())
+
+
+def describe_fastest_device(groups: Collection[WorkerGroup]) -> dict[str, Any]:
+    """Return the overrides that give ``compute`` the device of :func:`find_fastest_group`."""
+    given = find_fastest_group(groups).device_settings
+    return {f"compute.{key}": given[key] for key in ("device", "peak_flops", "peak_memory") if key in given}
 
 
 class ComputeSettings(Settings):
@@ -109,18 +138,23 @@ class ComputeSettings(Settings):
     ``contention``.
 
     Attributes:
-        device: a preset from ``simdist list devices``, or ``custom``.
-        software: the training code on a GPU preset: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels) or
-            ``megatron``. The last two also fuse the loss. Null uses ``mfu``.
+        device: a preset from ``simdist list devices``, ``custom-gpu`` for a GPU's data sheet, or ``custom``.
+        software: the training code on a GPU: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels) or
+            ``megatron``. Only the first keeps float32 copies of the logits. Null uses ``mfu``.
+        fit: the version of the constants of ``software``. Runs that simdist 0.4 stored have 1, and keep their times.
+        loss_chunks: for the memory of plans, the number of pieces in which the head and its loss run, so that the
+            whole logits never exist, as with Liger's kernels.
         scale: factor on the time of forward and backward passes; ``--measured`` sets it from a step that you timed.
         mfu: model FLOPs utilization: the fraction of peak FLOP/s that forward and backward passes reach. Setting it
-            replaces ``software``. Otherwise it applies only to ``cpu-core``, custom devices and tasks that declare just
-            their FLOPs.
-        peak_flops: peak FLOP/s of one worker; required with ``device: custom`` and not allowed otherwise.
-        peaks: peak FLOP/s of a custom device by dtype, such as ``{float32: 67e12}``; other dtypes use ``peak_flops``.
+            replaces the times of ``software``. Otherwise it applies only to ``cpu-core``, ``custom`` and tasks that
+            declare just their FLOPs.
+        uses_mfu: whether ``mfu`` times the passes although ``software`` is named; giving both sets it.
+        peak_flops: peak FLOP/s of one worker, in 16 bits for a GPU; required with a custom device, and only there.
+        peaks: peak FLOP/s of a custom device by dtype, such as ``{float32: 67e12}``; other dtypes use ``peak_flops``,
+            or a quarter of it for a GPU's float32.
         mbu: memory bandwidth utilization: the fraction of peak memory bandwidth that is reached.
-        peak_memory: peak memory bandwidth of one worker in bytes per second, only with ``device: custom``; if unset,
-            memory is never the bottleneck.
+        peak_memory: peak memory bandwidth of one worker in bytes per second, only with a custom device; if unset
+            for ``custom``, memory is never the bottleneck.
         memory: memory size of one worker, overriding the device's, such as 40GB for an A100; ``simdist plan`` reports
             whether a run fits.
         products: fraction of peak FLOP/s that large matmuls reach, such as those of Newton-Schulz; null uses the
@@ -143,8 +177,11 @@ class ComputeSettings(Settings):
 
     device: str = "h100"
     software: SoftwareName | None = "fused"
+    fit: Literal[1, 2] = 2
+    loss_chunks: PositiveInt = 1
     scale: PositiveFloat | None = None
     mfu: PositiveFraction = DEFAULT_MFU
+    uses_mfu: bool = False
     peak_flops: PositiveFloat | None = None
     peaks: dict[MatmulDtype, PositiveFloat] = Field(default_factory=dict)
     mbu: PositiveFraction = 0.8
@@ -164,17 +201,19 @@ class ComputeSettings(Settings):
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale", "loss_chunks", "uses_mfu"})
 
     @model_validator(mode="before")
     @classmethod
     def _prefer_given_mfu(cls, data: Any) -> Any:
+        if not isinstance(data, Mapping):
+            return data
         # Releases without ``software`` stored ``mfu`` in every run, so this also keeps their times.
-        return complete_speed_settings(data) if isinstance(data, Mapping) else data
+        return upgrade_compute(data) or complete_speed_settings(data)
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy, in which a new ``mfu`` replaces ``software`` as it does in the constructor."""
-        return super().model_copy(update=complete_speed_settings(update or {}), deep=deep)
+        return super().model_copy(update=complete_speed_settings(update or {}, software=self.software), deep=deep)
 
     @field_validator("device")
     @classmethod
@@ -183,15 +222,22 @@ class ComputeSettings(Settings):
 
     @model_validator(mode="after")
     def _peak_with_custom(self) -> ComputeSettings:
-        if self.device == CUSTOM and self.peak_flops is None:
-            raise ValueError("got device 'custom' without peak_flops; expected peak_flops in FLOP/s, such as 50e12")
+        is_custom = self.device in (CUSTOM, CUSTOM_GPU)
+        if is_custom and self.peak_flops is None:
+            raise ValueError(
+                f"got device {self.device!r} without peak_flops; expected peak_flops in FLOP/s, such as 50e12"
+            )
+        if self.device == CUSTOM_GPU and self.peak_memory is None:
+            raise ValueError(
+                f"got device {self.device!r} without peak_memory; expected its memory's bytes per second, such as 936e9"
+            )
         for key in ("peak_flops", "peaks", "peak_memory"):
             value = getattr(self, key)
-            if self.device != CUSTOM and value:
+            if not is_custom and value:
                 shown = f"{value:g}" if isinstance(value, (int, float)) else str(value)
                 raise ValueError(
                     f"got {key} {shown} with device {self.device!r}, a preset with fixed peaks; expected device "
-                    f"'custom' with {key}"
+                    f"'{CUSTOM_GPU}' or '{CUSTOM}' with {key}"
                 )
         if "" in self.peaks:
             raise ValueError(
@@ -200,7 +246,7 @@ class ComputeSettings(Settings):
         if self.tf32 and "tf32" not in self.sheet.peaks:
             raise ValueError(
                 f"got tf32 with device {self.device!r}, which does not support TF32; expected tf32 false"
-                + (", or peaks with tf32" if self.device == CUSTOM else "")
+                + (", or peaks with tf32" if is_custom else "")
             )
         return self
 
@@ -246,9 +292,13 @@ class ComputeSettings(Settings):
     @property
     def sheet(self) -> DeviceSpec:
         """The device specification: a preset, or one built from the custom settings."""
-        if self.device != CUSTOM:
+        if self.device not in (CUSTOM, CUSTOM_GPU):
             return devices.get(self.device)
         assert self.peak_flops is not None
+        if self.device == CUSTOM_GPU:
+            peak = self.peak_flops
+            peaks: dict[MatmulDtype, float] = {"bfloat16": peak, "float16": peak, "float32": peak / 4, **self.peaks}
+            return describe_pcie_gpu(peaks, self.peak_memory, self.memory, "scenario")
         default_peaks: dict[MatmulDtype, float] = {
             dtype: self.peak_flops for dtype in MATMUL_DTYPES if dtype not in ("", "tf32")
         }
@@ -269,9 +319,10 @@ class ComputeSettings(Settings):
     def operator_model(self) -> OperatorModel | None:
         """The model of the passes, or None if they run at ``mfu``."""
         bandwidth = self.memory_bytes_per_second
-        # A saved scenario lists both keys, and the user may have edited only ``mfu``.
-        if self.software is None or self.mfu != DEFAULT_MFU or self.sheet.kernels is None or bandwidth is None:
+        if self.software is None or self.uses_mfu or self.sheet.kernels is None or bandwidth is None:
             return None
+        if self.fit == 1:
+            return build_first_model(self.device, self.sheet, self.software, bandwidth, self.tf32)
         return OperatorModel(self.sheet, select_software(self.software, self.sheet.kernels), bandwidth, self.tf32)
 
     @property
@@ -282,7 +333,8 @@ class ComputeSettings(Settings):
 
     @property
     def fuses_loss(self) -> bool:
-        return self.software is not None and SOFTWARE[self.software].fuses_loss and self.sheet.kernels is not None
+        is_fused = SOFTWARE[self.software or "fused"].fuses_loss and self.sheet.kernels is not None
+        return is_fused or self.loss_chunks > 1
 
     @property
     def flops_per_second(self) -> float:

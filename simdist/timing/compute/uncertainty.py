@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from simdist.timing.compute.device_specs import devices
+from simdist.compat.compute_settings import upgrade_compute
+from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
 from simdist.timing.compute.settings import ComputeSettings
 
 
@@ -35,6 +36,10 @@ BY_SOFTWARE: Mapping[str, ComputeRange] = {
     "eager": ComputeRange(0.85, 1.4),
     "megatron": ComputeRange(0.88, 1.12),
 }
+#: The further factors for a GPU whose kernel rates are guessed.
+GUESSED_RATES = ComputeRange(0.8, 1.25)
+#: The default MFU on a ``custom`` device. Published steps reach up to twice that share of the peak.
+GUESSED_MFU = ComputeRange(0.5, 1.6)
 #: A step at another batch, context or layout than the measured one.
 MEASURED = ComputeRange(0.85, 1.25)
 #: A given MFU is taken to come from a measured step of the same model.
@@ -48,12 +53,20 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
     if compute.groups:
         ranges = [find_compute_range(compute.resolve_group(group)) for group in compute.groups]
         return ComputeRange(min(one.low for one in ranges), max(one.high for one in ranges))
-    if compute.profile is not None or compute.operator_model is None:
+    if compute.profile is not None or not (compute.operator_model or _guesses_mfu(compute)):
         return GIVEN_MFU
-    unmeasured = BY_SOFTWARE[str(compute.software)]
+    unmeasured = GUESSED_MFU
+    if (kernels := compute.sheet.kernels) is not None:
+        low, high = BY_SOFTWARE[str(compute.software)]
+        factors = GUESSED_RATES if kernels.is_guess else ComputeRange(1.0, 1.0)
+        unmeasured = ComputeRange(low * factors.low, high * factors.high)
     if compute.scale is None:
         return unmeasured
     return ComputeRange(max(unmeasured.low, MEASURED.low), min(unmeasured.high, MEASURED.high))
+
+
+def _guesses_mfu(compute: ComputeSettings) -> bool:
+    return compute.device == CUSTOM and compute.software is not None and not compute.uses_mfu
 
 
 def is_estimated(compute: ComputeSettings) -> bool:
@@ -64,7 +77,8 @@ def is_estimated(compute: ComputeSettings) -> bool:
 
 def read_speed_settings(stored: Mapping[str, Any]) -> ComputeSettings:
     """Return the settings of a stored ``compute`` section that decide how passes are timed. No code is loaded."""
-    if stored.get("device") not in devices.names():
+    if stored.get("device") not in (*devices.names(), CUSTOM_GPU):
         return ComputeSettings(software=None)
-    keys = ("device", "software", "scale", "mfu", "profile")
-    return ComputeSettings.model_construct(**{"software": None, **{key: stored[key] for key in keys if key in stored}})
+    keys = ("device", "software", "fit", "scale", "mfu", "uses_mfu", "profile", "peak_flops", "peak_memory")
+    given = upgrade_compute(stored) or stored
+    return ComputeSettings.model_construct(**{"software": None, **{key: given[key] for key in keys if key in given}})

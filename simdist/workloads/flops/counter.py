@@ -89,6 +89,8 @@ class FlopCounter(EagerDispatchMode):
         self.unknown: dict[str, tuple[int, float]] = {}
         #: Per owner, the operators of forward passes, which includes those that a backward pass recomputes.
         self._operators: dict[int, list[PassOperators]] = defaultdict(list)
+        #: Those of the owner that ran the latest matmul.
+        self._latest: list[PassOperators] = []
         self._in_attention = False
         self._owner = owner
         self._count_recompute = again
@@ -153,12 +155,20 @@ class FlopCounter(EagerDispatchMode):
                     self.spared[owner] += flops
                 if flops and not (computes_gradient() or self._in_attention):
                     operation = make_operation(func, args, kwargs, out)
-                    self._operators[owner].append(describe_call(func, operation, flops))
+                    self._latest = self._operators[owner]
+                    self._latest.append(describe_call(func, operation, flops))
             except Exception:  # the formula does not support these arguments, such as nested tensors
                 self._add_unknown(func._schema.name, _total_bytes((args, kwargs, out)))
         elif get_formula_name(func) in _EMPTY_OPS and out.numel():
             self._uninitialized[storage_of(out)] = out
+        elif func is torch.ops.aten._log_softmax.default:
+            self._mark_logits(out.numel())
         return out
+
+    def _mark_logits(self, count: int) -> None:
+        """Record that the latest matmul gave the ``count`` logits of a cross entropy, if it gave at least as many."""
+        if self._latest and self._latest[-1].activations >= count:
+            self._latest[-1] = self._latest[-1]._replace(logits=float(count))
 
     def _sum_operators(self, owners: Iterable[int] = (0,)) -> PassOperators:
         """Return the operators that the given owners ran in forward passes."""

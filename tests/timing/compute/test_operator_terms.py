@@ -20,7 +20,8 @@ SOFTWARE = Software(matmul=1.6, attention=2.4, activation_accesses=5, weight_acc
 
 
 def estimate(flops=0, dtype="bfloat16", software=SOFTWARE, tf32=False, **operators):
-    model = OperatorModel(GPU, software, memory_bytes_per_second=40, tf32=tf32, float8_factor=0.9)
+    factors = {"float8_factor": 0.9, "exposed_traffic": 0.25, "tuned_attention_factor": 0.5}
+    model = OperatorModel(GPU, software, memory_bytes_per_second=40, tf32=tf32, **factors)
     return model.estimate_seconds(ComputeOp(flops, format=dtype, operators=PassOperators(**operators)))
 
 
@@ -46,7 +47,7 @@ def test_compiled_activations_are_accessed_twice(compiles, seconds):
 
 @pytest.mark.parametrize(
     ("changes", "seconds"),
-    [({}, 2.4 * 8 + 1), ({"compiles": True}, 2.4 * 6 + 2 + 1), ({"tuned_attention": True}, 2.4 * 5)],
+    [({}, 2.4 * 8 + 0.5), ({"compiles": True}, 2.4 * 6 + 2 + 0.5), ({"tuned_attention": True}, 2.4 * 5)],
 )
 def test_attention_runs_at_the_rate_of_its_kernel(changes, seconds):
     parts = {"attention_executed": 1600, "tuned_attention": 320, "compiled_attention": 320}
@@ -56,3 +57,13 @@ def test_attention_runs_at_the_rate_of_its_kernel(changes, seconds):
 @pytest.mark.parametrize(("host_seconds", "seconds"), [(10, 42), (20, 60)])
 def test_the_slower_of_host_and_kernels_sets_the_time_of_calls(host_seconds, seconds):
     assert estimate(software=SOFTWARE._replace(host_seconds=host_seconds), calls=3) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("flops", "operands", "seconds"), [(1000, 10, 4 + 0.25 * 2), (250, 10, 2 + 0.25 * 1)])
+def test_the_longer_of_arithmetic_and_traffic_hides_most_of_the_shorter(flops, operands, seconds):
+    assert estimate(flops, operands=operands) == pytest.approx(seconds)
+
+
+def test_a_fused_loss_accesses_the_logits_less_often():
+    software = SOFTWARE._replace(logit_accesses=1.0)
+    assert estimate(software=software, activations=8, logits=4) == pytest.approx(1 + 0.2)

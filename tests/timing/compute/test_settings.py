@@ -73,6 +73,10 @@ DATA_SHEETS = {
     "mi300x": (1307.4, 653.7, 163.4, 163.4, 5.3),
     "l40s": (362.05, 183, 91.6, 1.43, 0.864),
     "a40": (149.7, 74.8, 37.4, 0.584, 0.696),
+    "l4": (121, 60, 30.3, 0.473, 0.3),
+    "a6000": (154.8, 77.4, 38.7, 0.605, 0.768),
+    "rtx5090": (209.5, 104.8, 104.8, 1.64, 1.792),
+    "rtx3090": (71, 35.6, 35.6, 0.556, 0.936),
     "rtx4090": (165.2, 82.6, 82.6, 1.29, 1.008),
     # no units for bfloat16 and TF32
     "v100": (15.7, 15.7, 15.7, 7.8, 0.9),
@@ -119,7 +123,7 @@ def test_utilisations_are_shares_of_the_peaks(name: str, mfu: float, mbu: float,
 @pytest.mark.parametrize("name", devices.names())
 def test_narrower_formats_and_plainer_work_are_never_slower(name: str) -> None:
     rates = ComputeSettings(device=name).rates
-    for work in OP_CLASSES:
+    for work in set(OP_CLASSES) - {"host_copy"}:  # a copy has no arithmetic
         narrow = [rates[work, format] for format in ("float32", "tf32", "bfloat16", "float8")]
         assert narrow == sorted(narrow)
         assert rates[work, "float64"] <= rates[work, "float32"]
