@@ -17,6 +17,8 @@ for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 os.environ.setdefault("RAY_memory_monitor_refresh_ms", "0")
 # Otherwise a call of Ray's API without a connection starts a default Ray, which lacks simdist's isolation and stays.
 os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"
+# Tests replace parts of simdist, which the key of a cached plan cannot know.
+os.environ["SIMDIST_PLAN_CACHE"] = "0"
 
 import pytest  # noqa: E402
 import torch  # noqa: E402

@@ -16,6 +16,7 @@ from simdist.errors import InputError
 from simdist.planner.expert_parallel import build_expert_parallel_task
 from simdist.planner.memory import FootprintFn
 from simdist.planner.per_worker import estimate_per_worker_steps
+from simdist.planner.recording_cache import load_or_record
 from simdist.planner.steps import StepEstimates, estimate_uniform_steps, translate_meta_errors
 from simdist.planner.tensor_parallel import build_tensor_parallel_task, check_tensor_passes
 from simdist.program.meta_shape_cache import MetaShapeCache, MetaShapeMode
@@ -130,7 +131,8 @@ class SimulatorCache:
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)
         estimate = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
-        recorded = job, estimate(scenario, job, self._repeats)
+        record = partial(estimate, scenario, job, self._repeats)
+        recorded = job, load_or_record(scenario, record) if self._repeats else record()
         self._recorded.append(((task, scenario), recorded))
         return recorded
 

@@ -128,6 +128,8 @@ def plan(
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
+        from simdist.planner.model_argument import is_bare_model
+        from simdist.planner.recording_cache import caching_recordings
         from simdist.runs.measured_step import parse_measured_step
         from simdist.runs.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
@@ -153,7 +155,8 @@ def plan(
         "pattern": loss_pattern,
     }
     changes += [f"losses.{key}={json.dumps(x, ensure_ascii=False)}" for key, x in curve.items() if x is not None]
-    with block_bundled_imports(model, [parse_set(changes), parse_over(over or [])], trust):
+    asked = [parse_set(changes), parse_over(over or [])]
+    with block_bundled_imports(model, asked, trust), caching_recordings(is_bare_model(model)):
         changes = collect_overrides(changes, engine)
         if step is not None:
             changes = [*changes, calibrate_command(model, changes, layout, step)]

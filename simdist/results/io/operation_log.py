@@ -86,7 +86,7 @@ class ProgramFile:
     def to_plain(self) -> dict[str, Any]:
         """Return the recording as plain data."""
         structures = [
-            [None if before[place : place + 1] == (wave,) else _serialize_wave(wave) for place, wave in enumerate(ops)]
+            [None if before[place : place + 1] == (wave,) else serialize_wave(wave) for place, wave in enumerate(ops)]
             for before, ops in pairwise([(), *self._indices])
         ]
         data = {"structures": structures, "steps": self.steps}
@@ -101,7 +101,7 @@ class ProgramFile:
             before = structures[-1] if structures else ()
             structures.append(
                 tuple(
-                    before[_check_index(place, len(before), "structures")] if wave is None else _parse_wave(wave)
+                    before[_check_index(place, len(before), "structures")] if wave is None else parse_wave(wave)
                     for place, wave in enumerate(waves)
                 )
             )
@@ -122,7 +122,7 @@ Recording: TypeAlias = "ProgramFile | EventLog"
 
 def write_program(path: Path, recording: Recording, by_step: bool = False) -> None:
     """Write ``program.json``. With ``by_step``, the steps of an asynchronous run are stored once if they repeat."""
-    data = recording.to_plain() if isinstance(recording, ProgramFile) else _serialize_transcript(recording)
+    data = recording.to_plain() if isinstance(recording, ProgramFile) else serialize_event_log(recording)
     if by_step and isinstance(recording, EventLog):
         steps: dict[tuple[int, ...], int] = {}
         for worker, entry in enumerate(data["workers"]):
@@ -147,21 +147,23 @@ def read_program(path: Path) -> Recording:
         )
     try:
         data = json.loads(path.read_text(encoding="utf-8"))
-        return _parse_transcript(data) if "waves" in data else ProgramFile.from_plain(data)
+        return parse_event_log(data) if "waves" in data else ProgramFile.from_plain(data)
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise InputError(f"{path} is damaged ({type(error).__name__}: {error}); run the scenario again") from error
 
 
-def _serialize_transcript(transcript: EventLog) -> dict[str, Any]:
+def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
+    """Return an asynchronous recording as plain data."""
     workers = [
         {"asked": asked.tolist(), "reports": list(reports.items()), "ended": worker in transcript.ended}
         for worker, (asked, reports) in enumerate(zip(transcript.wave_indices, transcript.reports, strict=True))
     ]
-    return {"waves": list(map(_serialize_wave, transcript.waves)), "workers": workers}
+    return {"waves": list(map(serialize_wave, transcript.waves)), "workers": workers}
 
 
-def _parse_transcript(data: Any) -> EventLog:
-    waves, workers = list(map(_parse_wave, data["waves"])), data["workers"]
+def parse_event_log(data: Any) -> EventLog:
+    """Rebuild an asynchronous recording; raise ValueError, KeyError or TypeError if its data is invalid."""
+    waves, workers = list(map(parse_wave, data["waves"])), data["workers"]
     for op in (op for wave in waves for op in wave):
         other = op.to if isinstance(op, SendOp) else op.source if isinstance(op, ReceiveOp) else None
         if other is not None:
@@ -210,11 +212,13 @@ def _check_index(value: Any, count: int, where: str) -> int:
     return value
 
 
-def _serialize_wave(wave: WaveOps) -> list[dict[str, Any]]:
+def serialize_wave(wave: WaveOps) -> list[dict[str, Any]]:
+    """Return a wave's operations as plain data."""
     return [{"kind": _NAMES[type(op)], **_serialize_fields(op)} for op in wave]
 
 
-def _parse_wave(plain: Any) -> WaveOps:
+def parse_wave(plain: Any) -> WaveOps:
+    """Rebuild a wave; raise ValueError, KeyError or TypeError if its data is invalid."""
     return tuple(map(_parse_op, plain))
 
 

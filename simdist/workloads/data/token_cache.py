@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-import os
-import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+
+from simdist.machine.user_cache import get_cache_folder, store_in_cache
 
 Tokenize = Callable[[str], npt.NDArray[np.int32]]
 
@@ -36,30 +35,14 @@ def cache_tokens(tokenize: Tokenize, tokenizer: Any, version: str) -> Tokenize:
         definition = version, type(tokenizer), tokenizer.split_special_tokens, tokenizer.backend_tokenizer.to_str()
         digest = hashlib.sha256(repr(definition).encode())
         digest.update(text.encode())
-        root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        path = Path(root, "simdist", "tokens", f"{digest.hexdigest()}.npy")
+        path = get_cache_folder("tokens") / f"{digest.hexdigest()}.npy"
         with suppress(OSError, ValueError, EOFError):
             tokens: npt.NDArray[np.int32] = np.asarray(np.load(path, mmap_mode="c"))
             path.touch()
             return tokens
         tokens = tokenize(text)
         with suppress(OSError):  # a full or read-only disk only costs time
-            _store(path, tokens)
+            store_in_cache(path, lambda draft: np.save(draft, tokens), tokens.nbytes, MAX_BYTES)
         return tokens
 
     return load_or_tokenize
-
-
-def _store(path: Path, tokens: npt.NDArray[np.int32]) -> None:
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    total = tokens.nbytes
-    for other in sorted(path.parent.glob("*.npy"), key=lambda file: -file.stat().st_mtime):
-        total += other.stat().st_size
-        if total > MAX_BYTES:
-            other.unlink()
-    draft = path.with_stem(uuid.uuid4().hex)
-    try:
-        np.save(draft, tokens)
-        draft.replace(path)
-    finally:
-        draft.unlink(missing_ok=True)

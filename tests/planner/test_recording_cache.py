@@ -1,0 +1,143 @@
+"""The disk cache of dry runs: equal answers, its key, damaged entries and its size."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import warnings
+
+import pytest
+from typer.testing import CliRunner
+
+from simdist.commands.cli import app
+from simdist.machine.user_cache import store_in_cache
+from simdist.planner import dry_runs, recording_cache
+from simdist.planner.candidates import CANDIDATES
+from simdist.planner.core import plan
+from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.planner.recording_cache import caching_recordings
+from simdist.runs.sites import SiteLayout
+from simdist.scenario.overrides import override
+
+SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 64}
+(BASE,) = build_plan_scenarios("gpt2-124m", SMALL, {}, SiteLayout(2, 2, "1Gbit/s,30ms")).values()
+LAYOUTS = [
+    {"accumulate": 6, "compression.replicas": "powersgd"},
+    {"mesh.replicas": 1, "mesh.stages": 2, "accumulate": 4},
+]
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.delenv("SIMDIST_PLAN_CACHE")
+    return tmp_path / "simdist" / "plans"
+
+
+def plan_cached(scenario):
+    with caching_recordings():
+        return plan(scenario)
+
+
+def forbid_dry_runs(monkeypatch):
+    for name in ("estimate_uniform_steps", "estimate_per_worker_steps"):
+        monkeypatch.setattr(dry_runs, name, lambda *_: pytest.fail("the dry run was repeated"))
+
+
+@pytest.mark.parametrize(
+    "settings", [*LAYOUTS, *(pytest.param(one.settings, marks=pytest.mark.slow) for one in CANDIDATES)]
+)
+def test_another_link_needs_no_dry_run_and_gets_the_fresh_answer(folder, monkeypatch, settings):
+    first = vary_scenario(BASE, settings)
+    second = override(first, {"network.bandwidth": "30Mbit/s", "network.latency": "5ms", "overlap": "none"})
+    fresh = plan(second)
+    assert not folder.exists()
+    plan_cached(first)
+    forbid_dry_runs(monkeypatch)
+    cached = plan_cached(second)
+    assert cached.to_dict() == fresh.to_dict()
+    assert cached.ops == fresh.ops
+    assert cached.notes == fresh.notes
+
+
+def test_every_other_input_has_its_own_entry(folder, monkeypatch):
+    changes = [{}, {"workload.batch": 2}, {"wire.grads": "bf16"}, {"compute.device": "a100"}]
+    for change in changes:
+        plan_cached(override(BASE, change))
+    monkeypatch.setattr(recording_cache, "_hash_source", lambda: "edited")
+    plan_cached(BASE)
+    monkeypatch.setattr(recording_cache.torch, "__version__", "0.1")
+    plan_cached(BASE)
+    assert len(list(folder.iterdir())) == len(changes) + 2
+
+
+def replace_key(content):
+    data = json.loads(gzip.decompress(content))
+    return gzip.compress(json.dumps({**data, "key": "other", "held": [{"parameters": 1.0}]}).encode())
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda content: content[:-20],
+        lambda content: content[:99] + bytes([content[99] ^ 1]) + content[100:],
+        lambda content: gzip.compress(b"[]"),
+        replace_key,
+    ],
+    ids=["truncated", "flipped bit", "other data", "other key"],
+)
+def test_a_damaged_entry_is_recomputed_and_replaced(folder, damage):
+    expected = plan_cached(BASE)
+    (entry,) = folder.iterdir()
+    content = entry.read_bytes()
+    entry.write_bytes(damage(content))
+    assert plan_cached(BASE).held == expected.held
+    assert gzip.decompress(entry.read_bytes()) == gzip.decompress(content)
+
+
+def test_a_users_codec_is_never_cached(folder, tmp_path):
+    (file := tmp_path / "own.py").write_text("from simdist.codecs import Cast\n\nclass Own(Cast):\n    pass\n")
+    settings = BASE.model_copy(update={"label": f"{file}:Own"})
+    assert recording_cache._build_key(settings) is None
+
+    class OwnSchedule(type(BASE.schedule)):
+        pass
+
+    assert recording_cache._build_key(BASE.model_copy(update={"schedule": OwnSchedule()})) is None
+
+
+def test_a_dry_run_that_warns_does_so_every_time(folder, monkeypatch):
+    original = dry_runs.estimate_uniform_steps
+
+    def warn_and_record(*args):
+        warnings.warn("a caveat", stacklevel=1)
+        return original(*args)
+
+    monkeypatch.setattr(dry_runs, "estimate_uniform_steps", warn_and_record)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        plan_cached(BASE)
+    with pytest.warns(UserWarning, match="a caveat"):
+        plan_cached(BASE)
+
+
+def test_an_unwritable_cache_only_costs_time(folder):
+    folder.parent.write_text("a file in place of the folder")
+    assert plan_cached(BASE).step_seconds == plan(BASE).step_seconds
+
+
+@pytest.mark.parametrize(("setting", "is_used"), [("0", False), ("", True)])
+def test_the_command_uses_the_cache_unless_it_is_turned_off(folder, monkeypatch, setting, is_used):
+    monkeypatch.setenv("SIMDIST_PLAN_CACHE", setting)
+    options = [f"--set={key}={value}" for key, value in (SMALL | {"mesh.shards": 1}).items()]
+    assert CliRunner().invoke(app, ["plan", "gpt2-124m", *options]).exit_code == 0
+    assert folder.exists() == is_used
+
+
+def test_the_least_recently_used_entries_make_room(tmp_path):
+    for age, name in enumerate("cab"):
+        (file := tmp_path / f"{name}.gz").write_bytes(b"1234")
+        os.utime(file, (100 - age, 100 - age))
+    store_in_cache(tmp_path / "d.gz", lambda draft: draft.write_bytes(b"12"), 2, 10)
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["a.gz", "c.gz", "d.gz"]
