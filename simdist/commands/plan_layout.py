@@ -9,7 +9,7 @@ from simdist.commands.plan_summary import describe_rejections, format_options
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.layout_search import MIN_GAIN, LayoutSearch, explain_fixed_layout
-from simdist.planner.memory_fit import MemoryFit
+from simdist.planner.memory_fit import MAX_SLOWDOWN, MemoryFit
 from simdist.scenario import Scenario
 
 #: See "Plans on GPUs" in docs/fidelity.md.
@@ -28,7 +28,7 @@ def choose_layouts(points: Mapping[str, Scenario], given: Collection[str]) -> di
     for name, scenario in points.items():
         configured = plan(scenario, simulators)
         search = LayoutSearch(scenario, given, simulators)
-        _, fit = search.plan_fastest(scenario)
+        _, fit = search.plan_fastest(scenario, MAX_SLOWDOWN)
         layouts[name] = fit.settings if fit.plan else {}
         title = "Best layout" if len(points) == 1 else f"Best layout for {name}"
         print(f"{title}: {_describe_choice(fit, configured)}")

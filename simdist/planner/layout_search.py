@@ -76,7 +76,7 @@ class LayoutSearch:
         self._any_loss = is_guessed and fits_unfused_loss(probe_memory(scenario, simulators), simulators)
         self._searched: list[tuple[Scenario, list[MemoryFit]]] = []
 
-    def plan_fastest(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
+    def plan_fastest(self, scenario: Scenario, max_slowdown: float = math.inf) -> tuple[RunEstimate, MemoryFit]:
         """Return the estimate in the fastest layout, and that layout. If none fits, return :func:`plan_in_memory`.
 
         Raises:
@@ -85,7 +85,7 @@ class LayoutSearch:
         for fit in self._rank_once(scenario):
             assert fit.plan is not None
             return fit.plan, fit
-        return plan_in_memory(scenario, self._simulators)
+        return plan_in_memory(scenario, self._simulators, max_slowdown)
 
     def plan_shared(self, scenario: Scenario) -> tuple[RunEstimate, MemoryFit]:
         """Like :meth:`plan_fastest`, but order the layouts by AdamW on one replica, so that methods share a search."""

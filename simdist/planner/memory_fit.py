@@ -1,25 +1,29 @@
 """Search for a layout that fits in memory at the same global batch.
 
 Smaller micro-batches and activation checkpointing come first. They leave a worker's state unchanged, so their memory
-is estimated without another dry run. If they do not suffice, replicas are merged into more shards or more stages.
-Only the layouts that fit are timed.
+is estimated without another dry run. If they do not suffice, replicas are merged into more shards or more stages within
+a site. Then the same is tried with :mod:`simdist.planner.memory_savings`, and only then across the slow links. Only the
+layouts that fit are timed.
 """
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from simdist.communication.descriptors import StepOps
 from simdist.compute_types import Checkpointing
 from simdist.errors import InputError
-from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, plan
+from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, estimate_step_seconds, plan
 from simdist.planner.memory import PeakMemory, estimate_job_memory
+from simdist.planner.memory_savings import estimate_reserved_bytes, list_savings
 from simdist.planner.model_scenarios import count_plan_steps
-from simdist.planner.pass_layouts import PassLayout, list_smaller_layouts
+from simdist.planner.pass_layouts import PassLayout, get_pass_layout, list_smaller_layouts
 from simdist.runs.batch_split import keep_global_batch
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario
@@ -28,6 +32,8 @@ from simdist.schedules import Job
 
 #: Stages are tried only up to this many workers, because a pipeline's plan simulates each of them.
 MAX_PIPELINE_WORKERS = 64
+#: A layout across the slow links is not offered if it takes this many times as long as one with enough memory.
+MAX_SLOWDOWN = 100
 
 
 class Rejections:
@@ -89,11 +95,18 @@ def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
     if estimate.memory.fits():
         return describe_fit({}, estimate)
-    return _search_layouts(MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate.ops), simulators)
+    probe = MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate.ops)
+    return _search_layouts(probe, simulators, MAX_SLOWDOWN)
 
 
-def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunEstimate, MemoryFit]:
+def plan_in_memory(
+    scenario: Scenario, simulators: SimulatorCache, max_slowdown: float = math.inf
+) -> tuple[RunEstimate, MemoryFit]:
     """Return the estimate in the layout of :func:`fit_memory`, or as configured if none fits, and that search's result.
+
+    Args:
+        max_slowdown: replaces :data:`MAX_SLOWDOWN`. A ranking has no limit, which would be strictest for its fastest
+            methods.
 
     Raises:
         InputError: if the scenario cannot be planned.
@@ -102,28 +115,82 @@ def plan_in_memory(scenario: Scenario, simulators: SimulatorCache) -> tuple[RunE
     if probe.memory.fits():
         estimate = plan(scenario, simulators)
         return estimate, describe_fit({}, estimate)
-    fit = _search_layouts(probe, simulators)
+    fit = _search_layouts(probe, simulators, max_slowdown)
     return fit.plan or plan(scenario, simulators), fit
 
 
-def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache) -> MemoryFit:
+def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache, max_slowdown: float) -> MemoryFit:
     scenario = probe.scenario
-    mesh = scenario.mesh
+    savings = list_savings(scenario)
+    rejections = Rejections()
+    found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
+        for settings in [{}, savings] if savings else [{}]:
+            saving = _change_savings(probe, settings, simulators)
+            found += _try_smaller_layouts(scenario, settings, saving, simulators, rejections)
+            within, across = _list_merge_factors(saving)
+            for axis in _list_merged_axes(scenario):
+                if not any(fit.plan for fit in found):
+                    found += _merge_replicas(scenario, settings, axis, within, simulators, rejections)
+            if any(fit.plan for fit in found):
+                break
+        else:
+            for axis in _list_merged_axes(scenario):
+                for fit in _merge_replicas(scenario, settings, axis, across, simulators, rejections):
+                    with rejections.record(fit.settings):
+                        found.append(_check_slowdown(fit, scenario, simulators, max_slowdown))
+        best = _drop_needless_savings(min(found, key=rank_fit), scenario, simulators)
+    return best._replace(rejected=rejections.reasons)
+
+
+def _list_merged_axes(scenario: Scenario) -> list[str]:
+    return ["shards", "stages"] if scenario.workers <= MAX_PIPELINE_WORKERS else ["shards"]
+
+
+def _list_merge_factors(probe: MemoryProbe) -> tuple[list[int], list[int]]:
+    """Return the numbers of replicas that may be merged into one: those that stay within a site, and the others."""
+    scenario = probe.scenario
+    replicas = scenario.mesh.replicas
     # With one replica, a method that acts between replicas would no longer be that method.
     merges_all = scenario.schedule.averages_exactly and scenario.compression.replicas is None
-    factors = [n for n in range(2, mesh.replicas + merges_all) if mesh.replicas % n == 0]
+    factors = [n for n in range(2, replicas + merges_all) if replicas % n == 0]
     # Merging n replicas divides their state by at most n. The largest n is always tried, to report the shortfall.
     state = sum(probe.memory.held.values())
     factors = [n for n in factors if state / n < (probe.memory.device or 0.0) or n == factors[-1]]
-    rejections = Rejections()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # warnings would concern settings that the user did not give
-        found = [MemoryFit({}, None, probe.memory.reserved(), probe.memory.device)]
-        found += _try_smaller_layouts(scenario, {}, probe, simulators, rejections)
-        for axis in ("shards", "stages")[: 1 + (scenario.workers <= MAX_PIPELINE_WORKERS)]:
-            if not any(fit.plan and _adds_no_slow_transfers(fit.plan.scenario, scenario) for fit in found):
-                found += _merge_replicas(scenario, axis, factors, simulators, rejections)
-    return min(found, key=rank_fit)._replace(rejected=rejections.reasons)
+    site_size = math.gcd(*map(len, list_sites(scenario)))
+    within = [n for n in factors if site_size % (n * scenario.workers // replicas) == 0]
+    return within, [n for n in factors if n not in within]
+
+
+def _change_savings(probe: MemoryProbe, savings: dict[str, Any], simulators: SimulatorCache) -> MemoryProbe:
+    if not savings:
+        return probe
+    scenario = override(probe.scenario, savings)
+    *_, memory = _estimate_memory(probe._replace(scenario=scenario), simulators, get_pass_layout(scenario))
+    return probe._replace(scenario=scenario, memory=memory)
+
+
+def _check_slowdown(fit: MemoryFit, scenario: Scenario, simulators: SimulatorCache, limit: float) -> MemoryFit:
+    """Return ``fit``, or raise InputError if it fits but takes over ``limit`` times as long as ``scenario``."""
+    if fit.plan and limit < math.inf and fit.plan.step_seconds > limit * estimate_step_seconds(scenario, simulators):
+        raise InputError(f"it fits by splitting a replica across sites, but takes over {limit:g} times as long")
+    return fit
+
+
+def _drop_needless_savings(fit: MemoryFit, scenario: Scenario, simulators: SimulatorCache) -> MemoryFit:
+    """Return the same layout without the savings that it does not need, since each asks for other training code."""
+    if fit.plan is None or fit.available is None:
+        return fit
+    dropped: dict[str, Any] = {}
+    for key in reversed(list_savings(scenario)):  # only offloading costs time, so it goes first
+        without = {**dropped, key: attrgetter(key)(scenario)}
+        if key in fit.settings and estimate_reserved_bytes(fit.plan, without, simulators) <= fit.available:
+            dropped = without
+    if not dropped:
+        return fit
+    settings = {key: value for key, value in fit.settings.items() if key not in dropped}
+    return describe_fit(settings, plan(change_plan(scenario, settings), simulators))
 
 
 def rank_fit(fit: MemoryFit) -> tuple[bool, float]:
@@ -137,13 +204,13 @@ def describe_fit(settings: dict[str, Any], estimate: RunEstimate) -> MemoryFit:
     return MemoryFit(settings, estimate if memory.fits() else None, memory.reserved(), memory.device)
 
 
-def _adds_no_slow_transfers(changed: Scenario, scenario: Scenario) -> bool:
-    size = changed.workers // changed.mesh.replicas
-    return changed.mesh == scenario.mesh or not any(len(site) % size for site in list_sites(changed))
-
-
 def _merge_replicas(
-    scenario: Scenario, axis: str, factors: list[int], simulators: SimulatorCache, rejections: Rejections
+    scenario: Scenario,
+    savings: dict[str, Any],
+    axis: str,
+    factors: list[int],
+    simulators: SimulatorCache,
+    rejections: Rejections,
 ) -> list[MemoryFit]:
     """Return the layouts that enlarge a mesh axis by each of ``factors``, up to the first that fits."""
     mesh = scenario.mesh
@@ -151,7 +218,7 @@ def _merge_replicas(
     for factor in factors:
         sizes = {"mesh.replicas": mesh.replicas // factor, f"mesh.{axis}": getattr(mesh, axis) * factor}
         with rejections.record(sizes):
-            settings = keep_global_batch(scenario, sizes)
+            settings = {**keep_global_batch(scenario, sizes), **savings}
             probe = probe_memory(override(scenario, {**settings, "steps": 1}), simulators)
             found += _try_smaller_layouts(scenario, settings, probe, simulators, rejections)
         if any(fit.plan for fit in found):

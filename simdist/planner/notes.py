@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job
+from simdist.planner.memory_savings import list_memory_notes
 from simdist.planner.model_argument import DEFAULT_SCENARIO
 from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
@@ -40,7 +41,7 @@ def list_plan_notes(
         if keys and method not in reviewed:
             job = build_planned_job(scenario, SimulatorCache().get_task(scenario), network_built=True)
             reviewed[method] = review_transfers(scenario, job, keys, planned=True)
-        notes.append((scenario, merge_notes(estimate.notes, reviewed.get(method, ()))))
+        notes.append((scenario, merge_notes([*estimate.notes, *list_memory_notes(estimate)], reviewed.get(method, ()))))
     return drop_shared_notes(notes)
 
 
