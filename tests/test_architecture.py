@@ -45,9 +45,9 @@ COMPAT = "compat"
 COMPAT_BOUNDARIES = {
     "imports": "__init__",
     "settings": "scenario/scenario scenario/overrides scenario/dotted_keys network/topology network/link_settings "
-    "communication/algorithms/nccl communication/algorithms/double_binary_tree",
+    "communication/algorithms/nccl communication/algorithms/double_binary_tree timing/compute/settings",
     "folders": "results/io/run_reader scenario/stored_models runs/reruns runs/resume runs/retime/inputs "
-    "runs/sweep/runner runs/sweep/sweep_file",
+    "runs/sweep/runner runs/sweep/sweep_file timing/compute/uncertainty",
     "checkpoints": "results/io/checkpoints runs/checkpointing runs/resharding runs/final_parameters runs/final_model",
     "subclasses": "schedules/schedule workloads/workload timing/overlap/policy runs/builders",
 }
@@ -118,7 +118,7 @@ LIBRARY_USERS: dict[str, tuple[str, ...]] = {
     "wandb": ("simdist/tracking/wandb.py",),
     "mlflow": ("simdist/tracking/mlflow.py",),
     "trackio": ("simdist/tracking/trackio.py",),
-    "jinja2": ("simdist/results/reporting/html_report.py",),
+    "jinja2": ("simdist/results/reporting/template_loader.py",),
     "opacus": ("simdist/runs/privacy_accounting.py",),
     "sklearn": ("simdist/workloads/digits.py", "scenarios/*.py"),
     "transformers": (

@@ -114,6 +114,7 @@ def run(command: list[str], threads: int, limit: float, reports: bool) -> Sample
     """
     count = str(threads)
     environment = {**os.environ, "OMP_NUM_THREADS": count, "MKL_NUM_THREADS": count, "PYTHONUNBUFFERED": "1"}
+    environment["SIMDIST_PLAN_CACHE"] = "0"  # a later round must not find the recordings of an earlier one
     before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     environment[STARTED] = repr(began)
     # A new process group lets us stop the side together with its children.

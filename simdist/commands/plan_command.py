@@ -36,7 +36,7 @@ from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_plan_notes
 from simdist.planner.remedies import find_remedy
-from simdist.planner.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
+from simdist.planner.site_selection import SubsetPlan, has_unequal_sites, plan_best_site, plan_best_subset
 from simdist.results.io.atomic import atomic_folder, write_text_atomically
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, detect_folder_kind, is_vacant, unwritable_error
@@ -139,11 +139,11 @@ def plan_command(
         only = replace_lazily(only, bottleneck=bottleneck)
         plans = dict.fromkeys(plans, only)
         remedies = dict.fromkeys(plans, remedy)
-    unhelpful = _review_sites(only.scenario, fit, simulators) if fit else None
+    subset = _review_sites(only.scenario, fit, simulators) if fit else None
     for title, (name, estimate) in zip(titles, plans.items(), strict=True):
         first, *details = summarize_plan(estimate, remedies[name], tokens, fit)
         details += describe_batch_split(estimate)
-        details += describe_unhelpful_sites(estimate.scenario, unhelpful, layout.names if layout else ())
+        details += describe_unhelpful_sites(estimate.scenario, subset, layout.names if layout else (), tokens)
         print(f"{title}: {first}", *details, sep="\n  ")
     if any(remedies[name] and estimate.memory.fits() for name, estimate in plans.items()):
         print(CONVERGENCE_NOTE)
@@ -180,7 +180,7 @@ def plan_command(
                 "remedy": (own := remedies[name]) and own._asdict(),
                 "memory_fit": fit and fit.to_dict(),
                 "best_layout": layouts.get(name),
-                "unhelpful_sites": unhelpful and unhelpful._asdict(),
+                "unhelpful_sites": subset and subset.to_dict(tokens),
             }
             for name, estimate in plans.items()
         },
@@ -188,15 +188,15 @@ def plan_command(
     }
 
 
-def _review_sites(scenario: Scenario, fit: MemoryFit, simulators: SimulatorCache) -> UnhelpfulSites | None:
-    """Return the sites that are not worth including, if they are unequal and the scenario fits on them."""
+def _review_sites(scenario: Scenario, fit: MemoryFit, simulators: SimulatorCache) -> SubsetPlan | None:
+    """Return the plan without the sites that are not worth including, if they are unequal and the scenario fits."""
     if fit.plan is None or not has_unequal_sites(scenario):
         return None
     alone = None
     with suppress(InputError):  # the optimizer may need this schedule or several replicas
         synchronous = vary_scenario(scenario, {"schedule": "every_step", "compression": {}})
         alone = plan_best_site(synchronous, simulators)
-    return find_unhelpful_sites(scenario, fit.plan, alone, partial(plan_in_memory, simulators=simulators))
+    return plan_best_subset(scenario, fit.plan, alone, partial(plan_in_memory, simulators=simulators))
 
 
 def _resolve_model(model: str, varied: bool) -> str | Scenario | Sweep:

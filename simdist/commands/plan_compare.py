@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
+from simdist.commands.plan_page import write_ranking_page
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     describe_batch_split,
@@ -32,6 +34,7 @@ from simdist.network.bottleneck_links import list_main_rates
 from simdist.planner.candidates import BASELINE, LABELS
 from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import Crossover, find_crossover
+from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import rank_fit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.notes import list_baseline_notes
@@ -56,6 +59,8 @@ from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
 from simdist.units import format_count, format_rate, format_size, format_time
 
+_MIN_USEFUL_UTILIZATION = 0.02
+
 
 @disable_full_gc(PLAN_THRESHOLD)
 def compare_command(
@@ -68,7 +73,7 @@ def compare_command(
     verbose: bool = False,
     given: Collection[str] = (),
 ) -> dict[str, Any]:
-    """Print the ranking, save it with its figure, and return it as plain data.
+    """Print the ranking, save it with its figure and page, and return it as plain data.
 
     Args:
         points: the scenario of the model and cluster, by name.
@@ -93,27 +98,25 @@ def compare_command(
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
         target = DEFAULT_UTILIZATION if utilization is None else utilization
-        ranking = rank_methods(scenario, target, _report_progress, traces_curves=True, given=given)
+        print_headline = partial(_print_headline, tokens=tokens, names=site_names)
+        ranking = rank_methods(scenario, target, _report_progress, True, given, print_headline)
         crossover = find_crossover(ranking)
+        baseline = _describe_baseline(ranking, tokens)
+        notes = _list_details(ranking, crossover)
+        console = Console(highlight=False, markup=False, emoji=False)
+        for line in baseline:
+            print(line)
+        if _list_fitting(ranking):
+            console.print(_build_table(ranking, tokens))
+        print(*notes, sep="\n", flush=True)
         result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         figure = _save_ranking(ranking, result, folder)
+        page = folder / "ranking.html"
+        headline = [*_describe_winner(ranking, tokens, site_names), *baseline]
+        write_ranking_page(ranking, page, tokens, partial(_name_row, ranking=ranking), headline, notes)
         if study is not None:
             _write_study(ranking, study)
-    console = Console(highlight=False, markup=False, emoji=False)
-    print(*_describe_winner(ranking, tokens, site_names), sep="\n")
-    if _list_fitting(ranking):
-        console.print(_build_table(ranking, tokens))
-    for line in (*_describe_layouts(ranking), *_describe_traffic(ranking)):
-        print(line)
-    if _has_break_even(ranking):
-        print("break-even: a method beats one site if it needs fewer than this many times the tokens.")
-    for line in (
-        *_describe_crossover(crossover),
-        *_list_published_losses(ranking),
-        *_list_notes(ranking),
-        *list_measurement_advice([scenario]),
-    ):
-        print(line)
+
     if verbose:
         for table in build_plan_tables([(one.candidate.label, one.plan) for one in ranking.methods], console.width):
             Console().print(table)
@@ -123,12 +126,25 @@ def compare_command(
         print(f"{CONVERGENCE_NOTE} Add --study study.yaml to write a small study that measures it.")
     else:
         print(CONVERGENCE_NOTE)
-    print(f"Figure: {figure}")
-    return {**result, "figure": str(figure), "study": study and str(study)}
+    print(f"Figure: {figure}\nPage: {page}")
+    return {**result, "figure": str(figure), "page": str(page), "study": study and str(study)}
 
 
 def _report_progress(label: str, plan: RunEstimate) -> None:
     print_notice(f"{label}: {describe_time(plan, None) if plan.memory.fits() else 'does not fit in memory'}")
+
+
+def _print_headline(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> None:
+    print(*_describe_winner(ranking, tokens, names), sep="\n", flush=True)
+
+
+def _list_details(ranking: Ranking, crossover: Crossover | None) -> list[str]:
+    """Return the lines below the table."""
+    lines = [*_describe_layouts(ranking), *_describe_traffic(ranking)]
+    if _has_break_even(ranking):
+        lines.append("break-even: a method beats one site if it needs fewer than this many times the tokens.")
+    lines += [*_describe_crossover(crossover), *_list_published_losses(ranking), *_list_notes(ranking)]
+    return [*lines, *list_measurement_advice([ranking.scenario])]
 
 
 def _list_fitting(ranking: Ranking) -> list[RankedMethod]:
@@ -186,7 +202,8 @@ def _write_study(ranking: Ranking, path: Path) -> None:
 
 
 def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> list[str]:
-    best, baseline, alone = ranking.methods[0], ranking.baseline, ranking.one_site
+    best = ranking.methods[0]
+    alone = ranking.one_site
     if not best.plan.memory.fits():
         fit, closest = min(((one.fit, one) for one in ranking.methods if one.fit), key=lambda pair: rank_fit(pair[0]))
         needed = describe_memory(closest.plan, fit.needed, fit.available)
@@ -207,31 +224,46 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
         lines = [f"Fastest: {name}, with {factor:.3g}x the throughput of one site alone.", f"  {time}."]
     if options := format_options(distributed.settings):
         lines.append(f"  {options}")
+    if best is distributed and best.plan.utilisation < _MIN_USEFUL_UTILIZATION:
+        lines.append("  This is no practical plan, because the GPUs mostly wait. Try larger GPUs or a smaller model.")
     unfused = describe_unfused_loss(distributed.plan)
     if (memory := distributed.plan.memory).device and (unfused or memory.verdict != "fits"):
         needed = describe_memory(distributed.plan, memory.reserved(), memory.device)
         lines.append(f"  Memory: {needed}; {memory.verdict}.")
     lines += [f"  {line}" for line in (*unfused, *describe_batch_split(distributed.plan))]
-    lines += describe_unhelpful_sites(ranking.scenario, ranking.unhelpful_sites, names)
     if alone is not None:
         lines.insert(1 if best is alone and factor else len(lines), _describe_one_site(alone, ranking, tokens, names))
     elif ONE_SITE in ranking.left_out:
         lines.append("One site alone may be faster, but could not be planned (see below).")
-    if (weak := ranking.unhelpful_sites) and factor and factor * weak.speedup > MIN_SPEEDUP * max(1.0, factor):
+    subset = ranking.subset
+    if subset and factor and factor * subset.unhelpful.speedup > MIN_SPEEDUP * max(1.0, factor):
         # Some of the sites beat both all of them and one alone.
-        without = f"{name} without {name_sites(ranking.scenario, weak.sites, names)}"
-        lead = f"Fastest: {without}, with {factor * weak.speedup:.3g}x the throughput of one site alone."
-        lines[:1] = lead, f"Of all sites or one, as in the table:{lines[0].removeprefix('Fastest:')}"
-    elif len(ranking.tied) > 1:
+        without = f"{name} without {name_sites(ranking.scenario, subset.unhelpful.sites, names)}"
+        return [
+            f"Fastest: {without}, with {factor * subset.unhelpful.speedup:.3g}x the throughput of one site alone.",
+            f"  {describe_time(subset.plan, tokens)}.",
+            f"  {format_options({**distributed.candidate.settings, **subset.settings})}",
+            f"Of all sites or one, as in the table:{lines[0].removeprefix('Fastest:')}",
+            *lines[1:],
+        ]
+    if len(ranking.tied) > 1:
         lines[0:1] = _describe_tie(ranking, lines[0])
-    if not baseline.memory.fits():
-        return lines
-    if distributed.plan is not baseline:
-        lines.append(f"AdamW{' across sites' if alone else ''}: {describe_time(baseline, tokens)}.")
+    return [*lines, *describe_unhelpful_sites(ranking.scenario, subset, names, tokens)]
+
+
+def _describe_baseline(ranking: Ranking, tokens: float | None) -> list[str]:
+    """Return the lines on the time and the bottleneck of AdamW on all sites, if it fits in memory."""
+    if not ranking.baseline.memory.fits():
+        return []
+    alone = ranking.one_site
+    row = next(method for method in ranking.methods if method.plan is ranking.baseline)
+    lines = []
+    if row is not next(method for method in ranking.methods if method is not alone):
+        lines.append(f"AdamW{' across sites' if alone else ''}: {describe_time(row.plan, tokens)}.")
     elif alone is not None:
         lines.append("AdamW across sites:")
-    lines += [f"  {line}" for line in describe_bottleneck(baseline)]
-    return lines
+    analyzed = replace_lazily(row.plan, bottleneck=row.bottleneck)
+    return [*lines, *(f"  {line}" for line in describe_bottleneck(analyzed))]
 
 
 def _describe_tie(ranking: Ranking, lead: str) -> list[str]:
@@ -325,7 +357,7 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
         plan = method.plan
         factor = method.break_even_token_factor
         table.add_row(
-            _describe_method(method) + _describe_batch(method, ranking) + mark,
+            _name_row(method, ranking) + mark,
             format_time(float(f"{plan.step_seconds:.3g}")),
             *([] if tokens is None else [_format_days(plan.count_days(tokens))]),
             *([] if factor is None else [f"{factor:.2f}x" if factor >= 0.01 else "<0.01x"]),
@@ -336,6 +368,10 @@ def _build_table(ranking: Ranking, tokens: float | None) -> Table:
             _describe_target(method),
         )
     return table
+
+
+def _name_row(method: RankedMethod, ranking: Ranking) -> str:
+    return _describe_method(method) + _describe_batch(method, ranking)
 
 
 def _describe_method(method: RankedMethod) -> str:

@@ -11,7 +11,7 @@ from simdist.planner.core import RunEstimate
 from simdist.planner.memory import SAFETY_MARGIN
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.remedies import Remedy
-from simdist.planner.site_selection import UnhelpfulSites
+from simdist.planner.site_selection import SubsetPlan
 from simdist.results.compare.labels import join_words
 from simdist.runs.batch_split import can_split_batch
 from simdist.runs.one_site import list_sites
@@ -181,14 +181,20 @@ def name_sites(scenario: Scenario, indices: Iterable[int], names: Sequence[str])
     return join_words(labels)
 
 
-def describe_unhelpful_sites(scenario: Scenario, unhelpful: UnhelpfulSites | None, names: Sequence[str]) -> list[str]:
-    """Return a sentence on the sites that are not worth including, if there are any."""
-    if unhelpful is None:
+def describe_unhelpful_sites(
+    scenario: Scenario, subset: SubsetPlan | None, names: Sequence[str], tokens: float | None
+) -> list[str]:
+    """Return a line on the sites that are not worth including, if there are any, and on the plan without them."""
+    if subset is None:
         return []
-    others = "the other site has" if len(list_sites(scenario)) == len(unhelpful.sites) + 1 else "the other sites have"
+    unhelpful = subset.unhelpful
+    is_one_left = len(list_sites(scenario)) == len(unhelpful.sites) + 1
+    others = "the other site has" if is_one_left else "the other sites have"
     factor = f"{unhelpful.speedup:,.{0 if unhelpful.speedup >= 100 else 2}f}"
     sites = name_sites(scenario, unhelpful.sites, names)
-    return [f"Not worth including: {sites}. Alone, {others} {factor}x the throughput."]
+    method = "synchronous steps and " if is_one_left else ""
+    plan = f"{describe_time(subset.plan, tokens)}, with {method}{format_options(subset.settings)}"
+    return [f"Not worth including: {sites}. Alone, {others} {factor}x the throughput: {plan}"]
 
 
 def describe_batch_split(plan: RunEstimate) -> list[str]:

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
 
-def start_forked(function: Callable[[], T]) -> Callable[[], T]:
+def start_forked(function: Callable[[], T], niceness: int = 0) -> Callable[[], T]:
     """Start ``function`` in a child process, and return a function that waits for its result.
 
     ``function`` must have no side effects and a picklable result. It runs in this process instead, when the result is
     requested, if the child fails or forking is unsafe. Errors are thus raised as in a direct call.
+
+    Args:
+        niceness: by how much the child lowers its scheduling priority.
     """
     if sys.platform != "linux" or threading.active_count() > 1 or multiprocessing.current_process().daemon:
         return function
     context = multiprocessing.get_context("fork")
     reader, writer = context.Pipe(duplex=False)
-    child = context.Process(target=_send_result, args=(function, writer), daemon=True)
+    child = context.Process(target=_send_result, args=(function, writer, niceness), daemon=True)
     with writer:
         child.start()
 
@@ -40,8 +45,50 @@ def start_forked(function: Callable[[], T]) -> Callable[[], T]:
     return wait
 
 
-def _send_result(function: Callable[[], object], writer: Connection) -> None:
+class ForkedBatches(Generic[T]):
+    """Functions that run in batches, each in one process so that its functions share their caches."""
+
+    def __init__(self) -> None:
+        self._queued: list[Callable[[], T]] = []
+        self._waits: list[tuple[int, Callable[[], list[T]]]] = []
+        self._results: dict[int, T] = {}
+        self._count = 0
+
+    def add(self, function: Callable[[], T]) -> Callable[[], T]:
+        """Queue a function that suits :func:`start_forked`, and return a function that waits for its result."""
+        self._queued.append(function)
+        self._count += 1
+        return partial(self._get, self._count - 1)
+
+    def start(self) -> None:
+        """Start the queued functions in two processes, which leave the cores to this one until it waits."""
+        half = (len(self._queued) + 1) // 2
+        while batch := self._queued[:half]:
+            first = self._count - len(self._queued)
+            del self._queued[:half]
+            self._waits.append((first, start_forked(partial(_call_all, batch), niceness=5)))
+
+    def finish(self) -> None:
+        """Run the queued functions in this process, and wait for the others."""
+        while self._queued:
+            self._results[self._count - len(self._queued)] = self._queued[0]()
+            del self._queued[0]
+        while self._waits:
+            first, wait = self._waits.pop()
+            self._results.update(enumerate(wait(), first))
+
+    def _get(self, index: int) -> T:
+        self.finish()
+        return self._results[index]
+
+
+def _call_all(functions: list[Callable[[], T]]) -> list[T]:
+    return [function() for function in functions]
+
+
+def _send_result(function: Callable[[], object], writer: Connection, niceness: int) -> None:
     with suppress(Exception, KeyboardInterrupt):  # the parent repeats the call and reports the error
+        os.nice(niceness)
         if torch := sys.modules.get("torch"):
             torch.set_num_threads(1)  # OpenMP would wait forever for the parent's threads, which a fork does not copy
         writer.send(function())

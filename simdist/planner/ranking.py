@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from itertools import pairwise
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from simdist.errors import InputError
-from simdist.machine.forked_call import start_forked
+from simdist.machine.forked_call import ForkedBatches
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.network.flow_solver import load_kernel_ahead
 from simdist.planner.candidates import (
@@ -25,13 +25,20 @@ from simdist.planner.candidates import (
     select_precision,
 )
 from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.planner.latency_curves import trace_latencies
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.published_losses import PublishedLoss, find_published_loss
 from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
-from simdist.planner.site_selection import UnhelpfulSites, find_unhelpful_sites, has_unequal_sites, plan_best_site
+from simdist.planner.site_selection import (
+    SubsetPlan,
+    UnhelpfulSites,
+    has_unequal_sites,
+    plan_best_site,
+    plan_best_subset,
+)
 from simdist.planner.step_range import could_tie
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.bottleneck import Bottleneck
@@ -65,7 +72,10 @@ class TargetSetting(NamedTuple):
     utilization: float
 
 
-_Analysis: TypeAlias = tuple[TargetSetting | None, Mapping[float, float] | None, Bottleneck]
+class _Analysis(NamedTuple):
+    target: TargetSetting | None
+    step_times: Mapping[float, Sequence[float]] | None
+    bottleneck: Bottleneck
 
 
 @dataclass(frozen=True)
@@ -77,15 +87,18 @@ class RankedMethod:
         break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
             It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
         fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
+        step_times: by latency factor, the seconds per step at each of :data:`CURVE_FACTORS` times the bandwidth; None
+            unless the ranking traced its curves.
     """
 
     candidate: Candidate
     plan: RunEstimate
-    target: TargetSetting | None
+    target: LazyField[TargetSetting | None] = LazyField()
     curve: LazyField[Mapping[float, float]] = LazyField()
     bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
     fit: MemoryFit | None = None
+    step_times: LazyField[Mapping[float, Sequence[float]] | None] = LazyField(None)
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -144,6 +157,7 @@ class Ranking:
         best_site: the index of the site that the one-site row uses.
         unhelpful_sites: of unequal sites, those that the fastest method across sites does not need.
         _bf16_rows: the baselines in bf16, if ``methods`` send another precision; see :func:`add_bf16_label`.
+        subset: the plan without ``unhelpful_sites``.
     """
 
     scenario: Scenario
@@ -154,6 +168,7 @@ class Ranking:
     best_site: int | None = None
     unhelpful_sites: UnhelpfulSites | None = None
     _bf16_rows: tuple[RankedMethod, ...] = ()
+    subset: SubsetPlan | None = None
 
     @property
     def one_site(self) -> RankedMethod | None:
@@ -175,7 +190,7 @@ class Ranking:
             "target_utilization": self.utilization,
             "left_out": dict(self.left_out),
             "best_site": self.best_site,
-            "unhelpful_sites": self.unhelpful_sites and self.unhelpful_sites._asdict(),
+            "unhelpful_sites": self.subset and self.subset.to_dict(tokens),
         }
 
 
@@ -186,14 +201,16 @@ def rank_methods(
     on_plan: Callable[[str, RunEstimate], None] | None = None,
     traces_curves: bool = False,
     given: Collection[str] = (),
+    on_order: Callable[[Ranking], None] | None = None,
 ) -> Ranking:
     """Estimate every applicable method on the model, mesh and network of ``scenario``, and AdamW on one of its sites.
 
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
         on_plan: called with each method's label and estimate as soon as it is known.
-        traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
+        traces_curves: whether to compute every method's ``step_times`` and ``curve`` now, on other cores.
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
+        on_order: called as soon as the order is known. Reading a method's target, curve or bottleneck then waits.
 
     Raises:
         InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
@@ -205,34 +222,30 @@ def rank_methods(
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
     planner = LayoutSearch(base, given, simulators).plan_shared
-    rows: list[tuple[Candidate, RunEstimate, MemoryFit]] = []
-    queued: list[Callable[[], _Analysis]] = []
-    waits: list[Callable[[], list[_Analysis]]] = []
+    rows: list[RankedMethod] = []
+    analyses = ForkedBatches[_Analysis]()
     left_out: dict[str, str] = {}
 
     def add_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
         candidate = replace(candidate, settings={**candidate.settings, **precision})
         if on_plan is not None:
             on_plan(candidate.label, estimate)
-        rows.append((candidate, estimate, fit))
-        queued.append(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
+        wait = analyses.add(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
+        target = Deferred(lambda: wait().target)
+        curve = Deferred(lambda: _trace_utilization(estimate, wait().step_times))
+        bottleneck = Deferred(lambda: wait().bottleneck)
+        times = Deferred(lambda: wait().step_times)
+        rows.append(RankedMethod(candidate, estimate, target, curve, bottleneck, fit=fit, step_times=times))
         return estimate
-
-    def start_analyses() -> None:
-        """Analyze the queued rows on another core. One process takes them all, so that they share their replays."""
-        batch = tuple(queued)
-        queued.clear()
-        if batch:
-            load_kernel_ahead(_REPLAYS_PER_PLAN)
-            waits.append(start_forked(lambda: [analyze() for analyze in batch]))
 
     plain = plan(base, simulators)
     first, *others = list_candidates(base, plain.global_batch)
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
-        if candidate.key is None:  # these rows need their own layout search, which is as slow as the analysis
-            start_analyses()
+        if candidate.key is None and len(rows) > 1 and rows[-1].candidate.key is not None:
+            load_kernel_ahead(_REPLAYS_PER_PLAN)
+            analyses.start()  # the remaining rows need their own layout search, which is as slow as the analysis
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
@@ -240,8 +253,8 @@ def rank_methods(
                 add_row(chosen, *planned)
         except InputError as error:
             left_out[candidate.label] = str(error)
-    winner, fastest, _ = min(rows, key=lambda entry: _rank_plan(entry[1]))
-    alone = unhelpful = None
+    winner = min(rows, key=lambda row: _rank_plan(row.plan))
+    alone = None
     try:
         if plain.bottleneck_bytes_per_step or base.network.has_own_links:
             alone = plan_best_site(base, simulators, planner)
@@ -254,20 +267,20 @@ def rank_methods(
         for candidate in list_bf16_baselines([first, *others]):
             with suppress(InputError):  # another setting fixes the precision
                 add_row(candidate, *planner(vary_scenario(base, candidate.settings)))
-    start_analyses()
-    if fastest.memory.fits() and has_unequal_sites(base):
-        unhelpful = find_unhelpful_sites(scenarios[winner.label], fastest, alone, planner)
-    methods = []
-    analyses = [analysis for wait in waits for analysis in wait()]
-    for (candidate, estimate, fit), (target, curve, bottleneck) in zip(rows, analyses, strict=True):
-        later = Deferred[Mapping[float, float]](partial(_trace_utilization, estimate, SharedResults()))
-        methods.append(RankedMethod(candidate, estimate, target, curve or later, bottleneck, fit=fit))
+    subset = None
+    if winner.plan.memory.fits() and has_unequal_sites(base):
+        subset = plan_best_subset(scenarios[winner.candidate.label], winner.plan, alone, planner)
     if alone is not None and alone.fit.plan is not None:
         days = alone.fit.plan.count_days(1)
-        methods = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in methods]
-    ranked = _sort_methods(methods[:listed])
+        rows = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in rows]
+    ranked = _sort_methods(rows[:listed])
     site = alone.site if alone else None
-    return Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(methods[listed:]))
+    unhelpful = subset.unhelpful if subset else None
+    ranking = Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(rows[listed:]), subset)
+    if on_order is not None:
+        on_order(ranking)
+    analyses.finish()
+    return ranking
 
 
 def _plan_fastest_form(
@@ -316,23 +329,27 @@ def _analyze(
     except InputError:  # another rank or interval cannot be planned for this model
         target = None
     shared = simulators.get_shared(estimate.scenario)
-    curve = _trace_utilization(estimate, shared) if traces_curve else None
-    return target, curve, estimate._find_bottleneck(shared)
+    times = trace_latencies(estimate, _trace_step_seconds(estimate, shared)) if traces_curve else None
+    return _Analysis(target, times, estimate._find_bottleneck(shared))
 
 
-def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
-    scenario = estimate.scenario
+def _trace_utilization(estimate: RunEstimate, times: Mapping[float, Sequence[float]] | None) -> Mapping[float, float]:
+    """Return the utilization by the slow links' rate, from the step ``times`` by latency factor if they are known."""
     useful = estimate.utilisation * estimate.step_seconds
-    rate, _ = find_slow_link(scenario)
+    rate, _ = find_slow_link(estimate.scenario)
+    seconds = times[1.0] if times else _trace_step_seconds(estimate, SharedResults()).values()
+    return {rate * factor: useful / time for factor, time in zip(CURVE_FACTORS, seconds, strict=True)}
 
+
+def _trace_step_seconds(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
+    scenario = estimate.scenario
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
-        return {rate * factor: useful / estimate.step_seconds for factor in CURVE_FACTORS}
+        return dict.fromkeys(CURVE_FACTORS, estimate.step_seconds)
 
     def simulate(factor: float) -> float:
         return retime_step(estimate, scale_slow_links(scenario, factor), shared)
 
-    seconds = BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
-    return {rate * factor: useful / seconds[factor] for factor in CURVE_FACTORS}
+    return BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
 
 
 def _find_target_setting(

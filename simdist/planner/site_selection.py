@@ -53,6 +53,27 @@ class UnhelpfulSites(NamedTuple):
     speedup: float
 
 
+class SubsetPlan(NamedTuple):
+    """A scenario without its unhelpful sites.
+
+    Attributes:
+        settings: the overrides that give ``plan`` if only the other sites are listed, besides those of the method.
+    """
+
+    unhelpful: UnhelpfulSites
+    settings: dict[str, Any]
+    plan: RunEstimate
+
+    def to_dict(self, tokens: float | None) -> dict[str, Any]:
+        """Return the sites and the plan without them as plain data, with the days that ``tokens`` take."""
+        return {
+            **self.unhelpful._asdict(),
+            "settings": self.settings,
+            "step_seconds": self.plan.step_seconds,
+            "days": None if tokens is None else self.plan.count_days(tokens),
+        }
+
+
 def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Planner | None = None) -> SitePlan | None:
     """Plan a scenario on the site where it is fastest, among those where it fits in memory.
 
@@ -121,10 +142,10 @@ def _list_strengths(scenario: Scenario) -> list[tuple[float, ...]]:
     return strengths
 
 
-def find_unhelpful_sites(
+def plan_best_subset(
     scenario: Scenario, fitted: RunEstimate, alone: SitePlan | None, planner: Planner
-) -> UnhelpfulSites | None:
-    """Return the sites without which training is fastest, if it is then about as fast as on all of them, or faster.
+) -> SubsetPlan | None:
+    """Return the plan on the fastest subset of the sites, if it is about as fast as all of them, or faster.
 
     Two weak sites would hide each other if left out one at a time. Sites are therefore sorted by each property and cut
     at the widest gaps. The kept sites get no larger global batch, which would look like a gain.
@@ -143,9 +164,20 @@ def find_unhelpful_sites(
         with suppress(InputError), warnings.catch_warnings():  # the method may need more replicas
             warnings.simplefilter("ignore")
             settings = keep_global_batch(scenario, _select(scenario, sites, list(kept)), round_up=False)
+            if settings.get("mesh.replicas") == 2:  # as a plan of only these sites would
+                settings["mesh.one_hop"] = True
             _, fits[kept] = planner(change_plan(scenario, settings))
     speedups = {kept: fitted.count_days(1) / fit.plan.count_days(1) for kept, fit in fits.items() if fit.plan}
     best = max(speedups, key=speedups.__getitem__, default=None)
     if best is None or speedups[best] * MIN_SPEEDUP <= 1:
         return None
-    return UnhelpfulSites(tuple(index for index in range(len(sites)) if index not in best), speedups[best])
+    unhelpful = UnhelpfulSites(tuple(index for index in range(len(sites)) if index not in best), speedups[best])
+    fit = fits[best]
+    assert fit.plan is not None
+    chosen = fit.plan.scenario
+    sizes: dict[str, Any] = {"mesh.replicas": chosen.mesh.replicas, "accumulate": chosen.accumulate}
+    if chosen.mesh.one_hop and chosen.mesh.replicas == 2:
+        sizes["mesh.one_hop"] = True
+    if chosen.accumulate_sync != scenario.accumulate_sync:
+        sizes["accumulate_sync"] = chosen.accumulate_sync
+    return SubsetPlan(unhelpful, {**sizes, **fit.settings}, fit.plan)

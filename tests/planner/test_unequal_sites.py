@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 import simdist
 from simdist.commands import plan_compare
 from simdist.commands.cli import app
-from simdist.commands.plan_summary import describe_bottleneck
+from simdist.commands.plan_summary import describe_bottleneck, describe_time
 from simdist.errors import InputError
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES
@@ -196,8 +196,15 @@ def test_sites_that_slow_the_others_down_are_named(upload, named, tmp_path):
 def test_a_ranking_leads_with_the_sites_that_beat_both_all_and_one(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
     monkeypatch.setattr(ranking, "CURVE_FACTORS", (1.0,))
-    monkeypatch.setattr(ranking, "start_forked", lambda function: function)
     monkeypatch.setattr(plan_compare, "_save_ranking", lambda *_: tmp_path)
+    monkeypatch.setattr(plan_compare, "write_ranking_page", lambda *_: None)
     points = {"model": build(["a100", "a100,up=20Mbit/s", "a100"])}
-    assert plan_compare.compare_command(points, None, None, tmp_path / "out", None)["unhelpful_sites"]["sites"] == (1,)
-    assert capsys.readouterr().out.startswith("Fastest: AdamW without site 2 (1xa100)")
+    subset = plan_compare.compare_command(points, 1e9, None, tmp_path / "out", None)["unhelpful_sites"]
+    assert subset["sites"] == (1,)
+    without = plan(build(["a100", "a100"], {"wire.grads": "bf16", **subset["settings"]}))
+    assert subset["step_seconds"] == pytest.approx(without.step_seconds)
+    assert subset["days"] == pytest.approx(without.count_days(1e9))
+    lead, time, options, *_ = capsys.readouterr().out.splitlines()
+    assert lead.startswith("Fastest: AdamW without site 2 (1xa100)")
+    assert describe_time(without, 1e9) in time
+    assert "--set mesh.replicas=2" in options

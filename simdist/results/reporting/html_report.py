@@ -14,8 +14,6 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
-import jinja2
-
 from simdist.errors import InputError, format_command
 from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
@@ -40,6 +38,7 @@ from simdist.results.reporting.explorer_data import (
     build_target_data,
 )
 from simdist.results.reporting.headline import build_conclusion, build_headline_table, state_conclusion
+from simdist.results.reporting.template_loader import load_template
 from simdist.results.summary_tables.alternatives import AS_STATED, build_fastest_table
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.baseline import baseline_table
@@ -267,7 +266,7 @@ def _render(
     losses = choose_target_stops(comparison)
     stops = [*comparison.vary_target(losses)] if losses else []
     targets = {**build_target_data(stops), "start": losses.index(comparison.target.loss)} if stops else None
-    return _template().render(
+    return load_template("report.html.j2").render(
         title=_title(comparison),
         experiment=describe_experiment(comparison),
         alternatives=[one for one in comparison.alternatives if one.comparison],
@@ -300,18 +299,6 @@ def _render(
         plotly=_pack_plotly(),
         replaced=REPLACED_FIGURES,
     )
-
-
-@cache
-def _template() -> jinja2.Template:
-    environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    )
-    return environment.get_template("report.html.j2")
 
 
 def _title(comparison: Comparison) -> str:

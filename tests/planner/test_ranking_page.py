@@ -1,0 +1,122 @@
+"""What ``simdist plan --compare`` shows first, and its page with sliders for bandwidth and latency."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+
+from simdist.commands import plan_compare
+from simdist.machine import forked_call
+from simdist.planner import ranking
+from simdist.planner.candidates import CANDIDATES
+from simdist.planner.core import plan
+from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scale_latency, shift_curve
+from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.runs.site_specs import parse_cluster
+from simdist.runs.sites import SiteLayout
+from tests.results.reporting.test_browser import page  # noqa: F401
+
+NAME = "</script><b>&"
+SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 1024, "workload.batch": 8}
+METHODS = [replace(CANDIDATES[0], label=NAME), *(one for one in CANDIDATES if one.label == "PowerSGD")]
+
+
+def build(link, cluster=None):
+    layout = SiteLayout(None if cluster else 2, None if cluster else 1, link, parse_cluster(cluster))
+    (scenario,) = build_plan_scenarios("gpt2-124m", SMALL, {}, layout).values()
+    return scenario
+
+
+@pytest.fixture
+def compare(monkeypatch, tmp_path):
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: METHODS)
+    monkeypatch.setattr(plan_compare, "_save_ranking", lambda *_: tmp_path)
+    return lambda: plan_compare.compare_command({"model": build("1Gbit/s,3ms")}, 2e9, None, tmp_path / "out", None)
+
+
+def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
+    result = compare()
+    text = (tmp_path / "out" / "ranking.html").read_text()
+    assert NAME not in text
+    data = json.loads(re.search(r'id="data">(.*?)</script>', text)[1])
+    assert data["latencies"] == ["300us", "3ms", "30ms"]
+    assert data["bandwidths"][::4] == ["10Mbit/s", "1Gbit/s", "100Gbit/s"]
+    assert data["given"] == [4, 1]
+    rows = {row["name"]: row for row in data["methods"]}
+    (expected,) = (row for row in result["methods"] if row["method"] == "PowerSGD")
+    row = rows["PowerSGD (rank 32)"]
+    assert row["seconds"][1][4] * row["days_per_second"] == pytest.approx(expected["days"])
+    for latency, bandwidth in ((0, 6), (2, 2), (2, 6)):
+        scenario = build(f"{data['bandwidths'][bandwidth]},{data['latencies'][latency]}")
+        seconds = plan(vary_scenario(scenario, expected["settings"])).step_seconds
+        assert row["seconds"][latency][bandwidth] == pytest.approx(seconds, rel=TOLERANCE)
+
+
+def test_the_headline_precedes_every_curve_and_bottleneck(compare, monkeypatch, capsys):
+    class AnalysisStartedError(Exception):
+        pass
+
+    def stop(*_):
+        raise AnalysisStartedError
+
+    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(ranking, "_analyze", stop)
+    with pytest.raises(AnalysisStartedError):
+        compare()
+    assert re.match(r"Fastest: .* per step", capsys.readouterr().out, re.DOTALL)
+
+
+@pytest.mark.parametrize(("added", "count"), [([1] * 9, 2), ([9, 9, 9, 9, 9, 6, 0, 0, 0], 5), ([0] * 8 + [0.03], 2)])
+def test_a_curve_is_simulated_only_where_latency_changes_its_shape(added, count):
+    known = [1 + 10.0 ** (4 - index) for index in range(9)]
+    exact = [time + more for time, more in zip(known, added, strict=True)]
+    asked = []
+    assert shift_curve(known, lambda index: asked.append(index) or exact[index]) == pytest.approx(exact, rel=TOLERANCE)
+    assert len(asked) == count
+
+
+def test_each_sites_latency_is_scaled():
+    scenario = build("1Gbit/s", ["h100,1ms", "h100,4ms"])
+    assert scale_latency(scenario, 10).network.latencies == pytest.approx((0.01, 0.04))
+    assert list_latency_factors(build("1Gbit/s,0ms")) == (1.0,)
+
+
+def test_batches_return_each_result_to_its_caller():
+    batches = forked_call.ForkedBatches()
+    waits = []
+    for number in range(7):
+        waits.append(batches.add(lambda number=number: number**2))
+        if number in (2, 3):
+            batches.start()
+    assert [wait() for wait in reversed(waits)] == [36, 25, 16, 9, 4, 1, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [1280, 375])
+def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):  # noqa: F811
+    compare()
+    page.set_viewport_size({"width": width, "height": 740})
+    page.goto((tmp_path / "out" / "ranking.html").as_uri())
+    assert NAME in page.inner_text("#ranking")
+    bandwidth, latency = page.locator("#sliders input").all()
+    for rate, delay, link, is_alone in (
+        ("0", "2", "10Mbit/s and 30ms", True),
+        ("8", "0", "100Gbit/s and 300us", False),
+    ):
+        bandwidth.fill(rate)
+        latency.fill(delay)
+        first = page.locator("#ranking td").first.inner_text()
+        assert (first == "AdamW, one site") == is_alone
+        assert page.inner_text("#conclusion").startswith(f"At {link}, {first} is first")
+    assert page.evaluate("document.documentElement.scrollWidth") == width
+
+
+@pytest.mark.parametrize(("link", "is_practical"), [("100Gbit/s,0.1ms", True), ("1Mbit/s,0.1ms", False)])
+def test_a_winner_whose_gpus_mostly_wait_is_called_impractical(monkeypatch, link, is_practical):
+    monkeypatch.setattr(ranking, "list_candidates", lambda *_: METHODS[:1])
+    monkeypatch.setattr(ranking, "plan_best_site", lambda *_: None)
+    lines = plan_compare._describe_winner(ranking.rank_methods(build(link)), None, ())
+    assert any("no practical plan" in line for line in lines) != is_practical
