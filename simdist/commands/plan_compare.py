@@ -34,6 +34,7 @@ from simdist.network.bottleneck_links import list_main_rates
 from simdist.planner.candidates import BASELINE, LABELS
 from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import Crossover, find_crossover
+from simdist.planner.latency_curves import start_latency_curves
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import rank_fit
 from simdist.planner.model_scenarios import vary_scenario
@@ -109,11 +110,14 @@ def compare_command(
         if _list_fitting(ranking):
             console.print(_build_table(ranking, tokens))
         print(*notes, sep="\n", flush=True)
+        fitting = _list_fitting(ranking)
+        waits = start_latency_curves(fitting)
         result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         figure = _save_ranking(ranking, result, folder)
         page = folder / "ranking.html"
         headline = [*_describe_winner(ranking, tokens, site_names), *baseline]
-        write_ranking_page(ranking, page, tokens, partial(_name_row, ranking=ranking), headline, notes)
+        rows = [(_name_row(one, ranking), one, wait()) for one, wait in zip(fitting, waits, strict=True)]
+        write_ranking_page(ranking, rows, page, tokens, headline, notes)
         if study is not None:
             _write_study(ranking, study)
 

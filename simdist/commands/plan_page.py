@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from simdist.commands.plan_summary import format_options, round_size
@@ -19,15 +19,16 @@ DEFAULT_TOKENS = 100e9
 
 def write_ranking_page(
     ranking: Ranking,
+    rows: Sequence[tuple[str, RankedMethod, Mapping[float, Sequence[float]]]],
     path: Path,
     tokens: float | None,
-    name_method: Callable[[RankedMethod], str],
     headline: Sequence[str],
     notes: Sequence[str],
 ) -> None:
-    """Write a self-contained page from a ranking whose curves were traced.
+    """Write a self-contained page.
 
     Args:
+        rows: each method to show, with its name and its step times by latency factor.
         headline, notes: the printed lines on the given link, which the page shows below its table.
     """
     scenario = ranking.scenario
@@ -36,14 +37,13 @@ def write_ranking_page(
     latencies = list_latency_factors(scenario)
     methods = [
         {
-            "name": name_method(method),
+            "name": name,
             "options": "" if method is ranking.one_site else format_options(method.settings),
             "memory": round_size(method.plan.memory.reserved()),
             "days_per_second": method.plan.count_days(budget) / method.plan.step_seconds,
-            "seconds": [method.step_times[factor] for factor in latencies],
+            "seconds": [times[factor] for factor in latencies],
         }
-        for method in ranking.methods
-        if method.plan.memory.fits() and method.step_times
+        for name, method, times in rows
     ]
     data = {
         "methods": methods,

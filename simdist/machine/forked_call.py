@@ -61,12 +61,11 @@ class ForkedBatches(Generic[T]):
         return partial(self._get, self._count - 1)
 
     def start(self) -> None:
-        """Start the queued functions in two processes, which leave the cores to this one until it waits."""
-        half = (len(self._queued) + 1) // 2
-        while batch := self._queued[:half]:
-            first = self._count - len(self._queued)
-            del self._queued[:half]
-            self._waits.append((first, start_forked(partial(_call_all, batch), niceness=5)))
+        """Start the queued functions in a process of lower priority than this one."""
+        batch = self._queued
+        self._queued = []
+        if batch:
+            self._waits.append((self._count - len(batch), start_forked(partial(_call_all, batch), niceness=5)))
 
     def finish(self) -> None:
         """Run the queued functions in this process, and wait for the others."""

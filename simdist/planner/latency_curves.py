@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
+from simdist.machine.forked_call import ForkedBatches
 from simdist.network.bottleneck_links import scale_rates
-from simdist.planner.core import RunEstimate
+from simdist.planner.core import SimulatorCache
+from simdist.planner.ranking import CURVE_FACTORS, RankedMethod
 from simdist.planner.retiming import change_network, retime_step, scale_slow_links
 from simdist.scenario import Scenario
-from simdist.timing.shared_results import SharedResults
 
 #: Multiples of the slow links' latency at which a ranking's page shows step times.
 LATENCY_FACTORS = (0.1, 1.0, 10.0)
@@ -30,17 +32,34 @@ def scale_latency(scenario: Scenario, factor: float) -> Scenario:
     return change_network(scenario, **{key: scale_rates(network, key, factor)[key] for key in keys})
 
 
-def trace_latencies(estimate: RunEstimate, seconds: Mapping[float, float]) -> dict[float, list[float]]:
-    """Return the step times at each bandwidth by latency factor, given ``seconds`` by ascending bandwidth factor."""
-    rates = list(seconds)
-    known = list(seconds.values())
+def start_latency_curves(methods: Sequence[RankedMethod]) -> list[Callable[[], dict[float, list[float]]]]:
+    """Start :func:`trace_latencies` of each method on other cores, and return the functions that wait for them."""
+    batches = ForkedBatches[dict[float, list[float]]]()
+    simulators = SimulatorCache(size=len(LATENCY_FACTORS))
+    waits = {}
+    for first in (0, 1):
+        for index in range(first, len(methods), 2):
+            waits[index] = batches.add(partial(trace_latencies, methods[index], simulators))
+        batches.start()
+    return [waits[index] for index in range(len(methods))]
+
+
+def trace_latencies(method: RankedMethod, simulators: SimulatorCache) -> dict[float, list[float]]:
+    """Return the step times at the bandwidths of a method's curve, by latency factor."""
+    estimate = method.plan
+    useful = estimate.utilisation * estimate.step_seconds
+    known = [
+        useful / share if share else retime_step(estimate, scale_slow_links(estimate.scenario, factor))
+        for factor, share in zip(CURVE_FACTORS, method.curve.values(), strict=True)
+    ]
 
     def trace(factor: float) -> list[float]:
         if factor == 1 or estimate.bottleneck_bytes_per_step == 0:
             return known
         changed = scale_latency(estimate.scenario, factor)
-        shared = SharedResults()
-        return shift_curve(known, lambda index: retime_step(estimate, scale_slow_links(changed, rates[index]), shared))
+        shared = simulators.get_shared(changed)
+        links = [scale_slow_links(changed, rate) for rate in CURVE_FACTORS]
+        return shift_curve(known, lambda index: retime_step(estimate, links[index], shared))
 
     return {factor: trace(factor) for factor in list_latency_factors(estimate.scenario)}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
@@ -25,7 +25,6 @@ from simdist.planner.candidates import (
     select_precision,
 )
 from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
-from simdist.planner.latency_curves import trace_latencies
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory_fit import MemoryFit
@@ -55,6 +54,8 @@ ONE_SITE = "AdamW, one site"
 CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
 #: The approximate ratio of a ranking's total replays to the replays of its plans alone.
 _REPLAYS_PER_PLAN = 10
+#: The analysis of this many rows starts on another core while the remaining ones are planned.
+_FIRST_BATCH = 4
 
 
 class TargetSetting(NamedTuple):
@@ -74,7 +75,7 @@ class TargetSetting(NamedTuple):
 
 class _Analysis(NamedTuple):
     target: TargetSetting | None
-    step_times: Mapping[float, Sequence[float]] | None
+    curve: Mapping[float, float] | None
     bottleneck: Bottleneck
 
 
@@ -87,8 +88,6 @@ class RankedMethod:
         break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
             It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
         fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
-        step_times: by latency factor, the seconds per step at each of :data:`CURVE_FACTORS` times the bandwidth; None
-            unless the ranking traced its curves.
     """
 
     candidate: Candidate
@@ -98,7 +97,6 @@ class RankedMethod:
     bottleneck: LazyField[Bottleneck] = LazyField()
     break_even_token_factor: float | None = None
     fit: MemoryFit | None = None
-    step_times: LazyField[Mapping[float, Sequence[float]] | None] = LazyField(None)
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -208,7 +206,7 @@ def rank_methods(
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
         on_plan: called with each method's label and estimate as soon as it is known.
-        traces_curves: whether to compute every method's ``step_times`` and ``curve`` now, on other cores.
+        traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
         on_order: called as soon as the order is known. Reading a method's target, curve or bottleneck then waits.
 
@@ -232,10 +230,8 @@ def rank_methods(
             on_plan(candidate.label, estimate)
         wait = analyses.add(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
         target = Deferred(lambda: wait().target)
-        curve = Deferred(lambda: _trace_utilization(estimate, wait().step_times))
-        bottleneck = Deferred(lambda: wait().bottleneck)
-        times = Deferred(lambda: wait().step_times)
-        rows.append(RankedMethod(candidate, estimate, target, curve, bottleneck, fit=fit, step_times=times))
+        curve = Deferred[Mapping[float, float]](lambda: wait().curve or _trace_utilization(estimate, SharedResults()))
+        rows.append(RankedMethod(candidate, estimate, target, curve, Deferred(lambda: wait().bottleneck), fit=fit))
         return estimate
 
     plain = plan(base, simulators)
@@ -243,9 +239,10 @@ def rank_methods(
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
     for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
-        if candidate.key is None and len(rows) > 1 and rows[-1].candidate.key is not None:
+        # Rows without a key need their own layout search, which is as slow as the analysis of the others.
+        if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
             load_kernel_ahead(_REPLAYS_PER_PLAN)
-            analyses.start()  # the remaining rows need their own layout search, which is as slow as the analysis
+            analyses.start()
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
@@ -329,27 +326,23 @@ def _analyze(
     except InputError:  # another rank or interval cannot be planned for this model
         target = None
     shared = simulators.get_shared(estimate.scenario)
-    times = trace_latencies(estimate, _trace_step_seconds(estimate, shared)) if traces_curve else None
-    return _Analysis(target, times, estimate._find_bottleneck(shared))
+    curve = _trace_utilization(estimate, shared) if traces_curve else None
+    return _Analysis(target, curve, estimate._find_bottleneck(shared))
 
 
-def _trace_utilization(estimate: RunEstimate, times: Mapping[float, Sequence[float]] | None) -> Mapping[float, float]:
-    """Return the utilization by the slow links' rate, from the step ``times`` by latency factor if they are known."""
-    useful = estimate.utilisation * estimate.step_seconds
-    rate, _ = find_slow_link(estimate.scenario)
-    seconds = times[1.0] if times else _trace_step_seconds(estimate, SharedResults()).values()
-    return {rate * factor: useful / time for factor, time in zip(CURVE_FACTORS, seconds, strict=True)}
-
-
-def _trace_step_seconds(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
+def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
     scenario = estimate.scenario
+    useful = estimate.utilisation * estimate.step_seconds
+    rate, _ = find_slow_link(scenario)
+
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
-        return dict.fromkeys(CURVE_FACTORS, estimate.step_seconds)
+        return {rate * factor: useful / estimate.step_seconds for factor in CURVE_FACTORS}
 
     def simulate(factor: float) -> float:
         return retime_step(estimate, scale_slow_links(scenario, factor), shared)
 
-    return BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
+    seconds = BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
+    return {rate * factor: useful / seconds[factor] for factor in CURVE_FACTORS}
 
 
 def _find_target_setting(
