@@ -136,10 +136,10 @@ def _search_layouts(probe: MemoryProbe, simulators: SimulatorCache, max_slowdown
             if any(fit.plan for fit in found):
                 break
         else:
+            splits = []
             for axis in _list_merged_axes(scenario):
-                for fit in _merge_replicas(scenario, settings, axis, across, simulators, rejections):
-                    with rejections.record(fit.settings):
-                        found.append(_check_slowdown(fit, scenario, simulators, max_slowdown))
+                splits += _merge_replicas(scenario, settings, axis, across, simulators, rejections)
+            found += _drop_slow_splits(splits, scenario, max_slowdown, simulators, rejections)
         best = _drop_needless_savings(min(found, key=rank_fit), scenario, simulators)
     return best._replace(rejected=rejections.reasons)
 
@@ -171,11 +171,18 @@ def _change_savings(probe: MemoryProbe, savings: dict[str, Any], simulators: Sim
     return probe._replace(scenario=scenario, memory=memory)
 
 
-def _check_slowdown(fit: MemoryFit, scenario: Scenario, simulators: SimulatorCache, limit: float) -> MemoryFit:
-    """Return ``fit``, or raise InputError if it fits but takes over ``limit`` times as long as ``scenario``."""
-    if fit.plan and limit < math.inf and fit.plan.step_seconds > limit * estimate_step_seconds(scenario, simulators):
-        raise InputError(f"it fits by splitting a replica across sites, but takes over {limit:g} times as long")
-    return fit
+def _drop_slow_splits(
+    splits: list[MemoryFit], scenario: Scenario, limit: float, simulators: SimulatorCache, rejections: Rejections
+) -> list[MemoryFit]:
+    """Return the layouts across sites, or none if all that fit take over ``limit`` times as long as ``scenario``."""
+    best = min(splits, key=rank_fit, default=None)
+    if best is None or best.plan is None or limit == math.inf:
+        return splits
+    if best.plan.step_seconds <= limit * estimate_step_seconds(scenario, simulators):
+        return splits
+    reason = f"it fits by splitting a replica across sites, but takes over {limit:g} times as long"
+    rejections.reasons[reason] = best.settings
+    return []
 
 
 def _drop_needless_savings(fit: MemoryFit, scenario: Scenario, simulators: SimulatorCache) -> MemoryFit:

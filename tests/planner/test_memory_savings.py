@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+import simdist
 from simdist.planner import memory_fit
 from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.memory_fit import fit_memory
@@ -84,3 +85,29 @@ def test_frozen_weights_count_in_the_dtype_of_the_checkpoint(tmp_path, stored, s
     frozen = 2 * 256 * 64 + 4 * 64 * 64 + 3 * 64 * 128 + 3 * 64
     assert estimate.memory.held["parameters"] == size * frozen + 4 * (estimate.parameters - frozen)
     assert any("bfloat16" in note for note in list_memory_notes(estimate)) == (size == 2)
+
+
+@pytest.mark.parametrize(
+    "schedule", [{"name": "sparseloco"}, {"name": "muloco"}, {"name": "streaming_diloco", "fragments": 2, "delay": 1}]
+)
+def test_each_variant_of_diloco_can_offload_its_outer_state(schedule):
+    settings = {"schedule": {**schedule, "every": 4}}
+    if schedule["name"] == "muloco":
+        settings["optimizer"] = {"name": "muon", "lr": 0.02}
+    on_device = plan_sites(settings)
+    offloaded = plan_sites(settings | {"schedule.offload": True})
+    assert offloaded.memory.offloaded == on_device.memory.held["outer"] > 0
+    assert offloaded.step_seconds > on_device.step_seconds
+    assert offloaded.sent == on_device.sent
+
+
+def test_offloading_changes_the_time_of_a_run_but_not_its_parameters(tmp_path):
+    def train(offload):
+        schedule = {"name": "diloco", "every": 2, "offload": offload}
+        settings = {"steps": 4, "workload": "teacher", "optimizer": {"name": "adamw", "lr": 0.01}, "schedule": schedule}
+        scenario = simdist.Scenario.from_dict({**settings, "mesh": {"replicas": 2, "shards": 2}})
+        return simdist.run(scenario, tmp_path / str(offload), progress=False).summary
+
+    on_device, offloaded = map(train, (False, True))
+    assert offloaded["params_sha256"] == on_device["params_sha256"]
+    assert offloaded["simulated_seconds"] > on_device["simulated_seconds"]
