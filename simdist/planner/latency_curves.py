@@ -8,8 +8,8 @@ from functools import partial
 from simdist.machine.forked_call import ForkedBatches
 from simdist.network.bottleneck_links import scale_rates
 from simdist.planner.core import SimulatorCache
-from simdist.planner.ranking import CURVE_FACTORS, RankedMethod
-from simdist.planner.retiming import change_network, retime_step, scale_slow_links
+from simdist.planner.ranking import RankedMethod
+from simdist.planner.retiming import change_network, find_slow_link, retime_step, scale_slow_links
 from simdist.scenario import Scenario
 
 #: Multiples of the slow links' latency at which a ranking's page shows step times.
@@ -48,9 +48,11 @@ def trace_latencies(method: RankedMethod, simulators: SimulatorCache) -> dict[fl
     """Return the step times at the bandwidths of a method's curve, by latency factor."""
     estimate = method.plan
     useful = estimate.utilisation * estimate.step_seconds
+    own, _ = find_slow_link(estimate.scenario)
+    shares = {rate / own: share for rate, share in method.curve.items()}
     known = [
-        useful / share if share else retime_step(estimate, scale_slow_links(estimate.scenario, factor))
-        for factor, share in zip(CURVE_FACTORS, method.curve.values(), strict=True)
+        useful / share if share else retime_step(estimate, scale_slow_links(estimate.scenario, multiple))
+        for multiple, share in shares.items()
     ]
 
     def trace(factor: float) -> list[float]:
@@ -58,7 +60,7 @@ def trace_latencies(method: RankedMethod, simulators: SimulatorCache) -> dict[fl
             return known
         changed = scale_latency(estimate.scenario, factor)
         shared = simulators.get_shared(changed)
-        links = [scale_slow_links(changed, rate) for rate in CURVE_FACTORS]
+        links = [scale_slow_links(changed, multiple) for multiple in shares]
         return shift_curve(known, lambda index: retime_step(estimate, links[index], shared))
 
     return {factor: trace(factor) for factor in list_latency_factors(estimate.scenario)}

@@ -102,14 +102,14 @@ def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):  # noq
     page.goto((tmp_path / "out" / "ranking.html").as_uri())
     assert NAME in page.inner_text("#ranking")
     bandwidth, latency = page.locator("#sliders input").all()
-    for rate, delay, link, is_alone in (
+    for rate, delay, link, compression_wins in (
         ("0", "2", "10Mbit/s and 30ms", True),
         ("8", "0", "100Gbit/s and 300us", False),
     ):
         bandwidth.fill(rate)
         latency.fill(delay)
-        first = page.locator("#ranking td").first.inner_text()
-        assert (first == "AdamW, one site") == is_alone
+        first, *_ = names = page.locator("#ranking td.text").all_inner_texts()
+        assert (names.index("PowerSGD (rank 32)") < names.index(NAME)) == compression_wins
         assert page.inner_text("#conclusion").startswith(f"At {link}, {first} is first")
     assert page.evaluate("document.documentElement.scrollWidth") == width
 

@@ -197,8 +197,6 @@ def test_a_ranking_leads_with_the_sites_that_beat_both_all_and_one(monkeypatch, 
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:1])
     monkeypatch.setattr(ranking, "CURVE_FACTORS", (1.0,))
     monkeypatch.setattr(plan_compare, "_save_ranking", lambda *_: tmp_path)
-    monkeypatch.setattr(plan_compare, "start_latency_curves", lambda methods: [dict] * len(methods))
-    monkeypatch.setattr(plan_compare, "write_ranking_page", lambda *_: None)
     points = {"model": build(["a100", "a100,up=20Mbit/s", "a100"])}
     subset = plan_compare.compare_command(points, 1e9, None, tmp_path / "out", None)["unhelpful_sites"]
     assert subset["sites"] == (1,)
