@@ -32,8 +32,9 @@ from tests.runs import resumed_runs
 call = resumed_runs.call
 REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5}
 FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4}
-#: Releases before 0.4.0 timed the passes on a GPU by their MFU, which a comparison must show.
-CORRECTED_DEFAULTS = {release: {"compute.software": [None, "fused"]} for release in REVISIONS} | {"f1ff3b83": {}}
+#: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
+CORRECTED_DEFAULTS = {release: {"compute.software": [None, "fused"]} for release in REVISIONS}
+CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 2]}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 FOLDERS = [
     (release, path.name)
