@@ -10,6 +10,7 @@ from simdist.network.bottleneck_links import scale_rates
 from simdist.planner.core import SimulatorCache
 from simdist.planner.ranking import RankedMethod
 from simdist.planner.retiming import change_network, find_slow_link, retime_step, scale_slow_links
+from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.scenario import Scenario
 
 #: Multiples of the slow links' latency at which a ranking's page shows step times.
@@ -60,29 +61,10 @@ def trace_latencies(method: RankedMethod, simulators: SimulatorCache) -> dict[fl
             return known
         changed = scale_latency(estimate.scenario, factor)
         shared = simulators.get_shared(changed)
-        links = [scale_slow_links(changed, multiple) for multiple in shares]
-        return shift_curve(known, lambda index: retime_step(estimate, links[index], shared))
+
+        def simulate(multiple: float) -> float:
+            return retime_step(estimate, scale_slow_links(changed, multiple), shared)
+
+        return list(BandwidthCurve(simulate, tolerance=TOLERANCE).tabulate(shares).values())
 
     return {factor: trace(factor) for factor in list_latency_factors(estimate.scenario)}
-
-
-def shift_curve(known: Sequence[float], simulate: Callable[[int], float]) -> list[float]:
-    """Return ``simulate`` at every index of a descending curve, from the ``known`` times at another latency.
-
-    The time that latency adds between two bandwidths lies between what it adds at each. Points are simulated until
-    the mean of those two is within :data:`TOLERANCE`.
-    """
-    last = len(known) - 1
-    added = {index: simulate(index) - known[index] for index in {0, last}}
-    gaps = [(0, last)]
-    for low, high in gaps:
-        if high - low < 2:
-            continue
-        shortest = known[high - 1] + min(added[low], added[high])
-        if abs(added[low] - added[high]) / 2 <= TOLERANCE * shortest:
-            added |= dict.fromkeys(range(low + 1, high), (added[low] + added[high]) / 2)
-        else:
-            middle = (low + high) // 2
-            added[middle] = simulate(middle) - known[middle]
-            gaps += (low, middle), (middle, high)
-    return [time + added[index] for index, time in enumerate(known)]

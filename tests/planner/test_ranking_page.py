@@ -13,7 +13,7 @@ from simdist.machine import forked_call
 from simdist.planner import ranking
 from simdist.planner.candidates import CANDIDATES
 from simdist.planner.core import plan
-from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scale_latency, shift_curve
+from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scale_latency
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
@@ -49,7 +49,7 @@ def test_the_page_has_the_times_of_plans_on_other_links(compare, tmp_path):
     (expected,) = (row for row in result["methods"] if row["method"] == "PowerSGD")
     row = rows["PowerSGD (rank 32)"]
     assert row["seconds"][1][4] * row["days_per_second"] == pytest.approx(expected["days"])
-    for latency, bandwidth in ((0, 6), (2, 2), (2, 6)):
+    for latency, bandwidth in ((0, 6), (2, 2), (2, 4), (2, 6)):
         scenario = build(f"{data['bandwidths'][bandwidth]},{data['latencies'][latency]}")
         seconds = plan(vary_scenario(scenario, expected["settings"])).step_seconds
         assert row["seconds"][latency][bandwidth] == pytest.approx(seconds, rel=TOLERANCE)
@@ -67,15 +67,6 @@ def test_the_headline_precedes_every_curve_and_bottleneck(compare, monkeypatch, 
     with pytest.raises(AnalysisStartedError):
         compare()
     assert re.match(r"Fastest: .* per step", capsys.readouterr().out, re.DOTALL)
-
-
-@pytest.mark.parametrize(("added", "count"), [([1] * 9, 2), ([9, 9, 9, 9, 9, 6, 0, 0, 0], 5), ([0] * 8 + [0.03], 2)])
-def test_a_curve_is_simulated_only_where_latency_changes_its_shape(added, count):
-    known = [1 + 10.0 ** (4 - index) for index in range(9)]
-    exact = [time + more for time, more in zip(known, added, strict=True)]
-    asked = []
-    assert shift_curve(known, lambda index: asked.append(index) or exact[index]) == pytest.approx(exact, rel=TOLERANCE)
-    assert len(asked) == count
 
 
 def test_each_sites_latency_is_scaled():
