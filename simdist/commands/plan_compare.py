@@ -229,7 +229,7 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
     if options := format_options(distributed.settings):
         lines.append(f"  {options}")
     if best is distributed and best.plan.utilisation < _MIN_USEFUL_UTILIZATION:
-        lines.append("  This is no practical plan, because the GPUs mostly wait. Try larger GPUs or a smaller model.")
+        lines.append("  This plan is impractical, because the GPUs mostly wait. Try larger GPUs or a smaller model.")
     unfused = describe_unfused_loss(distributed.plan)
     if (memory := distributed.plan.memory).device and (unfused or memory.verdict != "fits"):
         needed = describe_memory(distributed.plan, memory.reserved(), memory.device)

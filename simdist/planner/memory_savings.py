@@ -10,7 +10,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.units import format_size
 
-#: With this many chunks, the logits of a 150,000-word vocabulary take about as much as five blocks' inputs.
+#: The number of chunks that a search tries, which leaves about 3 % of the logits in memory.
 LOSS_CHUNKS = 32
 #: How each setting saves memory.
 _SAVED = {

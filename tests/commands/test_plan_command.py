@@ -69,7 +69,7 @@ def test_a_preset_is_planned_over_optimizers_into_folders_that_can_be_priced_aga
         assert shown in text
     both = json.loads((out / "plan.json").read_text())["plans"]
     assert set(both) == {"adamw", "dion"}
-    assert load_scenario(str(out / "dion")).optimizer.rank_fraction == 0.25  # type: ignore[attr-defined]  # dion's
+    assert load_scenario(str(out / "dion")).optimizer.rank_fraction == 0.25
     for name in both:
         rows = read_rows(out / name / "ledger.parquet")
         sent = sum(row["sent_bytes_total"] for row in rows)
@@ -144,7 +144,7 @@ def test_what_a_file_compares_is_planned_method_by_method(call: Call, tmp_path: 
 def test_keys_inside_of_a_method_s_optimizer_count(call: Call) -> None:
     rules = {"Dion": {"optimizer": {"name": "dion", "rank": 8}}}
     sweep = Sweep(base=point("gpt2-124m"), methods=rules, over={"optimizer.rank": [2, 4]})
-    found = [one.optimizer.rank for one in build_plan_scenarios(sweep, {}, {}).values()]  # type: ignore[attr-defined]  # dion's
+    found = [one.optimizer.rank for one in build_plan_scenarios(sweep, {}, {}).values()]
     assert found == [2, 4]
 
 

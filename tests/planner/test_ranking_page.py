@@ -17,7 +17,9 @@ from simdist.planner.latency_curves import TOLERANCE, list_latency_factors, scal
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
-from tests.results.reporting.test_browser import page  # noqa: F401
+from tests.results.reporting.test_browser import page
+
+__all__ = ["page"]  # a fixture
 
 NAME = "</script><b>&"
 SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 1024, "workload.batch": 8}
@@ -87,7 +89,7 @@ def test_batches_return_each_result_to_its_caller():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [1280, 375])
-def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):  # noqa: F811
+def test_the_sliders_reorder_the_ranking(compare, tmp_path, page, width):
     compare()
     page.set_viewport_size({"width": width, "height": 740})
     page.goto((tmp_path / "out" / "ranking.html").as_uri())
@@ -110,4 +112,4 @@ def test_a_winner_whose_gpus_mostly_wait_is_called_impractical(monkeypatch, link
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: METHODS[:1])
     monkeypatch.setattr(ranking, "plan_best_site", lambda *_: None)
     lines = plan_compare._describe_winner(ranking.rank_methods(build(link)), None, ())
-    assert any("no practical plan" in line for line in lines) != is_practical
+    assert any("impractical" in line for line in lines) != is_practical

@@ -13,7 +13,9 @@ from simdist.results.figures import comparison as figures
 from simdist.results.figures.comparison import FIGURE_BUILDERS
 from simdist.results.figures.print_width import fit_to_width, parse_figure_width
 from simdist.results.figures.style import add_line_legend, line_styles, new_figure
-from tests.runs.resumed_runs import call  # noqa: F401
+from tests.runs.resumed_runs import call
+
+__all__ = ["call"]  # a fixture
 
 RATES = (1e6, 1e11)
 
@@ -35,7 +37,7 @@ def test_unusable_widths_are_rejected(width, tmp_path):
 
 
 @pytest.mark.slow
-def test_saved_figures_have_the_width_asked_for(write_run, tmp_path, call, monkeypatch):  # noqa: F811
+def test_saved_figures_have_the_width_asked_for(write_run, tmp_path, call, monkeypatch):
     few = {name: FIGURE_BUILDERS[name] for name in ("time_split", "nu_vs_steps", "drift_vs_steps")}
     monkeypatch.setattr(figures, "FIGURE_BUILDERS", few)
     monkeypatch.setattr("simdist.results.reporting.html_report.draw_all", figures.draw_all)
