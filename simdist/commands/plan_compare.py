@@ -12,6 +12,7 @@ from rich.table import Column, Table
 
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
 from simdist.commands.plan_page import write_ranking_page
+from simdist.commands.plan_quick_answer import QuickAnswer
 from simdist.commands.plan_summary import (
     CONVERGENCE_NOTE,
     describe_batch_split,
@@ -73,6 +74,7 @@ def compare_command(
     site_names: Sequence[str] = (),
     verbose: bool = False,
     given: Collection[str] = (),
+    quick: QuickAnswer | None = None,
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure and page, and return it as plain data.
 
@@ -84,6 +86,7 @@ def compare_command(
         study: where to write a small convergence study of the same methods.
         verbose: whether to print the full table of each method too.
         given: the dotted keys that the user has set.
+        quick: the answer from an earlier ranking, which this one replaces in the cache.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -100,7 +103,7 @@ def compare_command(
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
         target = DEFAULT_UTILIZATION if utilization is None else utilization
         print_headline = partial(_print_headline, tokens=tokens, names=site_names)
-        ranking = rank_methods(scenario, target, _report_progress, True, given, print_headline)
+        ranking = rank_methods(scenario, target, partial(_report_progress, quick), True, given, print_headline)
         crossover = find_crossover(ranking)
         baseline = _describe_baseline(ranking, tokens)
         notes = _list_details(ranking, crossover)
@@ -112,6 +115,8 @@ def compare_command(
         print(*notes, sep="\n", flush=True)
         fitting = _list_fitting(ranking)
         waits = start_latency_curves(fitting)
+        if quick is not None and not has_unequal_sites(scenario):  # some of those sites may beat every row
+            quick.store([(one.candidate.label, one.plan) for one in fitting])
         result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         figure = _save_ranking(ranking, result, folder)
         page = folder / "ranking.html"
@@ -134,7 +139,9 @@ def compare_command(
     return {**result, "figure": str(figure), "page": str(page), "study": study and str(study)}
 
 
-def _report_progress(label: str, plan: RunEstimate) -> None:
+def _report_progress(quick: QuickAnswer | None, label: str, plan: RunEstimate) -> None:
+    if quick is not None and quick.wait():
+        return
     print_notice(f"{label}: {describe_time(plan, None) if plan.memory.fits() else 'does not fit in memory'}")
 
 

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from simdist.commands.cli import app
 from simdist.machine.user_cache import store_in_cache
-from simdist.planner import dry_runs, recording_cache
+from simdist.planner import cache_entries, dry_runs, recording_cache
 from simdist.planner.candidates import CANDIDATES
 from simdist.planner.core import plan
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
@@ -65,9 +65,11 @@ def test_every_other_input_has_its_own_entry(folder, monkeypatch):
     changes = [{}, {"workload.batch": 2}, {"wire.grads": "bf16"}, {"compute.device": "a100"}]
     for change in changes:
         plan_cached(override(BASE, change))
-    monkeypatch.setattr(recording_cache, "_hash_source", lambda: "edited")
+    hash_code = cache_entries._hash_code.__wrapped__
+    monkeypatch.setattr(cache_entries, "_hash_code", hash_code)
+    monkeypatch.setattr(cache_entries, "version", lambda _: "0.1")
     plan_cached(BASE)
-    monkeypatch.setattr(recording_cache.torch, "__version__", "0.1")
+    monkeypatch.setattr(cache_entries.simdist, "__file__", str(folder / "edited" / "__init__.py"))
     plan_cached(BASE)
     assert len(list(folder.iterdir())) == len(changes) + 2
 
@@ -99,12 +101,14 @@ def test_a_damaged_entry_is_recomputed_and_replaced(folder, damage):
 def test_a_users_codec_is_never_cached(folder, tmp_path):
     (file := tmp_path / "own.py").write_text("from simdist.codecs import Cast\n\nclass Own(Cast):\n    pass\n")
     settings = BASE.model_copy(update={"label": f"{file}:Own"})
-    assert recording_cache._build_key(settings) is None
 
     class OwnSchedule(type(BASE.schedule)):
         pass
 
-    assert recording_cache._build_key(BASE.model_copy(update={"schedule": OwnSchedule()})) is None
+    with caching_recordings():
+        assert recording_cache.find_recording_key(BASE) is not None
+        assert recording_cache.find_recording_key(settings) is None
+        assert recording_cache.find_recording_key(BASE.model_copy(update={"schedule": OwnSchedule()})) is None
 
 
 def test_a_dry_run_that_warns_does_so_every_time(folder, monkeypatch):

@@ -90,6 +90,8 @@ def ask_rankings(size: Size) -> tuple[list[Side], list[Question]]:
     for side in sides:
         questions.append(Question(side.name, side.name, IMPORT_TORCH.name, (WHOLE, CPU)))
         questions.append(Question(f"{side.name}: headline", side.name, IMPORT_TORCH.name, (headline,)))
+    quick = Metric(WHOLE.name, lambda sample: sample.get("quick_seconds", sample["wall_seconds"]))
+    questions.append(Question(f"{again.name}: quick answer", again.name, IMPORT_TORCH.name, (quick,)))
     return sides, questions
 
 

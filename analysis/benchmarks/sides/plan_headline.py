@@ -1,4 +1,4 @@
-"""Run ``simdist plan``, and report when its first line appeared: ``plan_headline CACHE_FOLDER ARGUMENT...``."""
+"""Run ``simdist plan``, and report when its answers appeared: ``plan_headline CACHE_FOLDER ARGUMENT...``."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ def main(cache: str, *words: str) -> None:
     began = time.monotonic()
     command = [sys.executable, "-m", "simdist", "plan", *words]
     environment = {**os.environ, "XDG_CACHE_HOME": cache, "SIMDIST_PLAN_CACHE": "1"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
-        assert process.stdout is not None
-        process.stdout.readline()
-        seconds = time.monotonic() - began
-        process.stdout.read()
-    print(json.dumps({"headline_seconds": seconds}))
+    seconds: dict[str, float] = {}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment) as process:
+        for line in process.stdout or ():
+            for key, start in (("quick_seconds", b"simdist: Fastest"), ("headline_seconds", b"Fastest")):
+                if line.startswith(start):
+                    seconds.setdefault(key, time.monotonic() - began)
+    print(json.dumps(seconds))
     sys.exit(process.returncode)
 
 

@@ -125,6 +125,15 @@ def plan(
     ] = None,
 ) -> dict[str, Any]:
     """Estimate bytes, step time and memory from shapes alone."""
+    options = parse_sites(sites, gpus_per_site, link, site, cluster)
+    changes = prepend_network(network, changes, over)
+    if other_model is not None:
+        changes += [f"workload={json.dumps(other_model, ensure_ascii=False)}"]
+    quick = None
+    if compare or study is not None or utilization is not None:
+        from simdist.commands.plan_quick_answer import QuickAnswer
+
+        quick = QuickAnswer(options, model, changes, over, measured, measured_on, engine, losses)
     with freeze_imports():
         from simdist.commands.plan_command import calibrate_command, plan_command, resolve_plan_scenarios
         from simdist.files.import_trust import block_bundled_imports
@@ -140,11 +149,7 @@ def plan(
     except ValueError as error:
         raise InputError(f"--tokens: {error}") from None
     step = parse_measured_step(measured, parse_set(measured_on or []))
-    specs = parse_sites(sites, gpus_per_site, link, site, cluster).specs
-    changes = prepend_network(network, changes, over)
-    if other_model is not None:
-        changes += [f"workload={json.dumps(other_model, ensure_ascii=False)}"]
-    layout = SiteLayout(sites, gpus_per_site, link, specs)
+    layout = SiteLayout(sites, gpus_per_site, link, options.specs)
     curve = {
         "file": losses,
         "run": loss_run,
@@ -160,7 +165,7 @@ def plan(
         changes = collect_overrides(changes, engine)
         if step is not None:
             changes = [*changes, calibrate_command(model, changes, layout, step)]
-        if not compare and study is None and utilization is None:
+        if quick is None:
             return plan_command(model, changes, over or [], out, layout, budget, verbose, as_json, best_layout)
         from simdist.commands.plan_compare import compare_command
 
@@ -170,7 +175,9 @@ def plan(
                 "got --losses with --compare, but a curve belongs to one method; expected one plan for each curve, and "
                 "`simdist report` to compare them"
             )
-        return compare_command(points, budget, utilization, out, study, layout.names, verbose, parse_set(changes))
+        return compare_command(
+            points, budget, utilization, out, study, layout.names, verbose, parse_set(changes), quick
+        )
 
 
 @app.command(epilog=example("simdist report runs/first runs/second"))
