@@ -142,8 +142,8 @@ class MemoryTracker:
         ahead: Number of prefetched FSDP units.
         micros: Number of micro-batches per step.
         reduces_last: Whether gradients are reduced only after the last micro-batch.
-        update: Peak bytes that the optimizer step gathers. A copy of the local shards is counted in addition, as
-            allocated by torch's ``foreach`` optimizers.
+        update: Peak bytes that the optimizer step gathers.
+        copies_shards: Whether the step also allocates a copy of the local shards, as torch's ``foreach`` optimizers do.
     """
 
     def __init__(
@@ -155,6 +155,7 @@ class MemoryTracker:
         micros: int = 1,
         reduces_last: bool = True,
         update: float = 0.0,
+        copies_shards: bool = True,
     ) -> None:
         self._layout = layout
         self._footprints = footprints
@@ -163,6 +164,7 @@ class MemoryTracker:
         self._micros = micros
         self._reduces_last = reduces_last
         self._update = update
+        self._copies_shards = copies_shards
         self._shards = layout.mesh.shards
         self._has_gather_buffers = self._shards > 1 and not layout.keeps_params
         self._keeps_gradients = layout.keeps_params and layout.sharding == "optimizer"
@@ -194,9 +196,9 @@ class MemoryTracker:
             is_steady = skips_repeats and micro > 0 and now == before
             micro = max(micro + 1, self._micros - 1) if is_steady else micro + 1
         rows = sum(numels.grad_shards for numels in self._numels.values()) * self._widths.own
-        if self._keeps_gradients and self._widths.reduced != self._widths.own:
-            rows *= 2  # The optimizer needs its shard of the gradients in its own dtype
-        self._record("optimizer", "", self._micros - 1, None, working=rows + self._update)
+        # The optimizer needs its shard of the gradients in its own dtype.
+        copies = self._copies_shards + (self._keeps_gradients and self._widths.reduced != self._widths.own)
+        self._record("optimizer", "", self._micros - 1, None, working=copies * rows + self._update)
         return self._moments
 
     def _run(self, passes: Sequence[SegmentPass], micro: int, forward: bool, reduces: bool = True) -> None:

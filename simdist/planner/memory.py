@@ -24,7 +24,6 @@ import torch
 from simdist.codecs import Cast, codec_named
 from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.compute_types import Checkpointing
-from simdist.parallelism import Layout
 from simdist.parallelism.memory_model import ElementSizes, MemorySnapshot, MemoryTracker
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.scenario import Scenario, torch_dtype
@@ -176,7 +175,7 @@ def estimate_job_memory(
         ops: the operation descriptors of each step.
     """
     if not job.stages:
-        return 0, estimate_memory(scenario, measure, job.layout(), max(held, key=lambda x: sum(x.values())), ops)
+        return 0, estimate_memory(scenario, measure, job, max(held, key=lambda x: sum(x.values())), ops)
     mesh = scenario.mesh.shape
     groups = scenario.compute.list_worker_groups()
     shared = cache(measure)
@@ -185,21 +184,16 @@ def estimate_job_memory(
         workers = mesh.group("stage_workers", first)
         most = max((held[worker] for worker in workers), key=lambda x: sum(x.values()))
         compute = scenario.compute.model_copy(update={"groups": tuple(groups[worker] for worker in workers if groups)})
-        stage = job.restrict_to_stage(index)
         own = scenario.model_copy(update={"compute": compute})
-        estimates.append(estimate_memory(own, shared, stage.layout(), most, ops, stage))
+        estimates.append(estimate_memory(own, shared, job.restrict_to_stage(index), most, ops))
     return max(enumerate(estimates), key=lambda entry: entry[1].reserved() / (entry[1].device or 1.0))
 
 
 def estimate_memory(
-    scenario: Scenario,
-    measure: FootprintFn,
-    layout: Layout,
-    held: Mapping[str, float],
-    ops: Sequence[StepOps],
-    stage: Job | None = None,
+    scenario: Scenario, measure: FootprintFn, job: Job, held: Mapping[str, float], ops: Sequence[StepOps]
 ) -> PeakMemory:
-    """Estimate the peak memory of one worker, given its share of the parameters and the job of its stage, if any."""
+    """Estimate the peak memory of one worker, given its job, which in a pipeline is that of its stage."""
+    layout = job.layout()
     working = resolve_compute_dtype(scenario)
     own_size = scenario.torch_dtype.itemsize
     frozen = sum(piece.size for piece in layout.pieces.values() if not piece.trained)
@@ -214,11 +208,12 @@ def estimate_memory(
     ahead = scenario.overlap.gathered_ahead
     reduces_last = scenario.effective_accumulate_sync == "last"
     update = _peak_optimizer_bytes(ops)
+    copies_shards = not (scenario.compute.fused_optimizer and job.rule.elementwise)
 
     def track(own: Sequence[Footprint] | None, skips_repeats: bool) -> list[MemorySnapshot]:
-        if stage is not None:  # its tracker follows only two micro-batches
-            return track_stage_memory(stage, own, widths, ahead, update)
-        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update)
+        if job.stage is not None:  # its tracker follows only two micro-batches
+            return track_stage_memory(job, own, widths, ahead, update, copies_shards)
+        tracker = MemoryTracker(layout, own, widths, ahead, scenario.accumulate, reduces_last, update, copies_shards)
         return tracker.snapshots(skips_repeats)
 
     moments = SnapshotsByMode(footprints, track, chosen)
@@ -331,7 +326,12 @@ def _measure_activations(moments: Sequence[MemorySnapshot]) -> float:
 
 
 def track_stage_memory(
-    job: Job, footprints: Sequence[Footprint] | None, widths: ElementSizes, ahead: int, update: float
+    job: Job,
+    footprints: Sequence[Footprint] | None,
+    widths: ElementSizes,
+    ahead: int,
+    update: float,
+    copies_shards: bool = True,
 ) -> list[MemorySnapshot]:
     """Return a stage's memory through its first two micro-batches and its update.
 
@@ -340,7 +340,7 @@ def track_stage_memory(
     Args:
         job: The job of the stage.
         footprints: The activation memory of each forward segment of the whole model.
-        ahead, update: See :class:`MemoryTracker`.
+        ahead, update, copies_shards: See :class:`MemoryTracker`.
     """
     stage = job.stage
     layout = job.layout()
@@ -355,7 +355,7 @@ def track_stage_memory(
     stays = layout.mesh.shards > 1 and not job.reshard_after_forward and not layout.keeps_params
     gathered = sum(piece.size * piece.count_shards(layout.mesh) for piece in layout.pieces.values()) * widths.working
     snapshots = MemoryTracker(
-        layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update
+        layout, own, widths, 0 if stays else ahead, min(2, job.accumulate), True, update, copies_shards
     ).snapshots()
     return [
         moment._replace(

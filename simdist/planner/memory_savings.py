@@ -1,4 +1,4 @@
-"""Settings that save device memory in any layout: a chunked loss, and outer state in host memory."""
+"""Settings that save device memory in any layout: a chunked loss, a fused optimizer, and outer state in host memory."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ LOSS_CHUNKS = 32
 #: How each setting saves memory.
 _SAVED = {
     "compute.loss_chunks": "a chunked loss never holds the whole logits",
+    "compute.fused_optimizer": "a fused optimizer needs no temporary copy of its parameters",
     "schedule.offload": "the outer state can stay in host memory",
 }
 #: A note names a saving of at least this fraction of the reserved memory.
@@ -26,6 +27,8 @@ def list_savings(scenario: Scenario) -> dict[str, Any]:
     savings: dict[str, Any] = {}
     if scenario.compute.loss_chunks == 1:
         savings["compute.loss_chunks"] = LOSS_CHUNKS
+    if not scenario.compute.fused_optimizer:
+        savings["compute.fused_optimizer"] = True
     if not getattr(scenario.schedule, "offload", True):
         savings["schedule.offload"] = True
     return savings

@@ -9,6 +9,8 @@ from simdist.planner.memory_savings import list_memory_notes
 from simdist.planner.model_argument import DEFAULT_SCENARIO
 from simdist.results.unused_settings import drop_shared_notes, get_setting, parse_unused_key
 from simdist.runs.transfer_settings import list_transfer_settings, merge_notes, review_transfers
+from simdist.scenario import Scenario
+from simdist.timing.compute.uncertainty import is_estimated
 
 _SLOW_LINK_DEFAULTS = {**DEFAULT_SCENARIO, "overlap": {"policy": "dataflow"}}
 
@@ -41,8 +43,25 @@ def list_plan_notes(
         if keys and method not in reviewed:
             job = build_planned_job(scenario, SimulatorCache().get_task(scenario), network_built=True)
             reviewed[method] = review_transfers(scenario, job, keys, planned=True)
-        notes.append((scenario, merge_notes([*estimate.notes, *list_memory_notes(estimate)], reviewed.get(method, ()))))
+        notes.append(
+            (
+                scenario,
+                merge_notes(
+                    [*estimate.notes, *list_memory_notes(estimate), *_list_guesses(scenario)], reviewed.get(method, ())
+                ),
+            )
+        )
     return drop_shared_notes(notes)
+
+
+def _list_guesses(scenario: Scenario) -> list[str]:
+    """Return a note on each GPU whose passes are timed by kernel rates that no measurement supports."""
+    compute = scenario.compute
+    notes = []
+    for own in map(compute.resolve_group, compute.groups) if compute.groups else [compute]:
+        if is_estimated(own) and own.sheet.kernels is not None and own.sheet.kernels.is_guess:
+            notes.append(f"the kernel rates of {own.device} are a {own.sheet.kernels.source}; this widens the range")
+    return list(dict.fromkeys(notes))
 
 
 def list_baseline_notes(baseline: RunEstimate, others: Sequence[RunEstimate]) -> list[str]:

@@ -9,6 +9,7 @@ from simdist.engines.dry_run import meta_random_mode
 from simdist.errors import InputError
 from simdist.planner.core import SimulatorCache, plan
 from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.planner.notes import list_plan_notes
 from simdist.runs.site_specs import parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.scenario.overrides import override
@@ -110,3 +111,14 @@ def test_a_constant_table_meets_shapes_in_a_dry_run():
             table.copy_(torch.empty(16, device="meta"))
     assert decoded.is_meta
     assert decoded.shape == (5, 3)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_named"),
+    [({"compute.device": "a6000"}, True), ({"compute.device": "a6000", "compute.mfu": 0.3}, False), ({}, False)],
+)
+def test_a_note_names_a_gpu_whose_kernel_rates_are_guessed(settings, is_named):
+    small = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 64, "mesh.shards": 1}
+    (scenario,) = build_plan_scenarios("gpt2-124m", small | settings, {}).values()
+    (notes,) = list_plan_notes([plan(scenario)])
+    assert any(scenario.compute.device in note for note in notes) == is_named

@@ -35,6 +35,16 @@ def test_a_chunked_loss_holds_one_chunk_of_the_logits_and_of_their_gradient():
     assert whole.step_seconds == quarters.step_seconds
 
 
+@pytest.mark.parametrize(("optimizer", "copies"), [("adamw", 1), ("muon", 0)])
+def test_a_fused_elementwise_optimizer_saves_one_copy_of_the_parameters(optimizer, copies):
+    settings = {"optimizer": {"name": optimizer, "lr": 0.01}}
+    plain = plan_sites(settings)
+    fused = plan_sites(settings | {"compute.fused_optimizer": True})
+    before, after = (one.memory.moments["none"][-1].working for one in (plain, fused))
+    assert before - after == copies * 4 * plain.parameters
+    assert plain.step_seconds == fused.step_seconds
+
+
 def test_offloaded_outer_state_leaves_the_device_and_costs_its_copies():
     on_device = plan_sites(DILOCO)
     offloaded = plan_sites(DILOCO | {"schedule.offload": True})
@@ -51,6 +61,7 @@ def test_offloaded_outer_state_leaves_the_device_and_costs_its_copies():
     ("settings", "key", "value"),
     [
         (DILOCO, "schedule.offload", True),
+        ({"workload.depth": 12}, "compute.fused_optimizer", True),
         (WIDE_HEAD | {"workload.context": 8192, "workload.window": 8192}, "compute.loss_chunks", LOSS_CHUNKS),
     ],
 )

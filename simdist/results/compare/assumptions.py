@@ -23,7 +23,13 @@ from simdist.timing.compute.uncertainty import read_speed_settings
 #: The key that selects each section's class, whose other keys mean nothing for another class.
 _SELECTORS = {"network": "topology", "compute": "device", "overlap": "policy"}
 #: Keys that are no assumption on time: the axis of a report, pacing and the size of the memory.
-_NEUTRAL_KEYS = ("network.bandwidth", "network.mode", "compute.memory", "compute.loss_chunks")
+_NEUTRAL_KEYS = (
+    "network.bandwidth",
+    "network.mode",
+    "compute.memory",
+    "compute.loss_chunks",
+    "compute.fused_optimizer",
+)
 
 
 # --- choosing among retimings --------------------------------------------------------------------------------------

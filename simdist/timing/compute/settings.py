@@ -144,6 +144,8 @@ class ComputeSettings(Settings):
         fit: the version of the constants of ``software``. Runs that simdist 0.4 stored have 1, and keep their times.
         loss_chunks: for the memory of plans, the number of pieces in which the head and its loss run, so that the
             whole logits never exist, as with Liger's kernels.
+        fused_optimizer: for the memory of plans, whether an elementwise optimizer works without a temporary copy of its
+            parameters, as with ``fused=True`` in PyTorch.
         scale: factor on the time of forward and backward passes; ``--measured`` sets it from a step that you timed.
         mfu: model FLOPs utilization: the fraction of peak FLOP/s that forward and backward passes reach. Setting it
             replaces the times of ``software``. Otherwise it applies only to ``cpu-core``, ``custom`` and tasks that
@@ -179,6 +181,7 @@ class ComputeSettings(Settings):
     software: SoftwareName | None = "fused"
     fit: Literal[1, 2] = 2
     loss_chunks: PositiveInt = 1
+    fused_optimizer: bool = False
     scale: PositiveFloat | None = None
     mfu: PositiveFraction = DEFAULT_MFU
     uses_mfu: bool = False
@@ -201,7 +204,7 @@ class ComputeSettings(Settings):
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale", "loss_chunks", "uses_mfu"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale", "loss_chunks", "fused_optimizer", "uses_mfu"})
 
     @model_validator(mode="before")
     @classmethod
