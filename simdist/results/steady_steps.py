@@ -1,7 +1,8 @@
 """The steps of a launched script whose mean is its step time.
 
-The first step includes the script's setup, and the last whatever follows training. A script may also synchronize only
-every few steps, so the mean covers whole periods of its traffic.
+They begin with the earliest step from which the traffic repeats. That leaves out the setup in the first step, and any
+initial phase, such as a warm-up or the step in which DDP rebuilds its buckets. The last step includes whatever follows
+training. A script may also synchronize only every few steps, so the mean covers whole periods of its traffic.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ _TOLERANCE = 0.1
 _MIN_SHARE = 1e-3
 #: Bounds the search in a long run that does not repeat.
 _MAX_CANDIDATES = 256
+_MAX_STARTS = 32
 #: The purposes that a script's own synchronization may have, unlike a checkpoint or an evaluation pass.
 _SYNC_PURPOSES = ("script", "optimizer")
+_TOO_FEW_NOTE = "no two steps have the same traffic, so the launch is too short to tell which repeats; run a few more"
 
 
 class SteadySteps(NamedTuple):
@@ -76,10 +79,50 @@ def find_steady_steps(ledger: Mapping[str, Sequence[Any]], steps: int, warmup: i
     warmup = warmup if warmup < steps else 0
     if steps - warmup < 3:
         return SteadySteps(warmup + 1, steps, None)
-    kinds, traffic = _tabulate_traffic(ledger, steps)
-    steady = _select_periods(kinds, traffic[warmup:])
-    note = f"counted from the end of the warm-up, {steady.note}" if warmup and steady.note else steady.note
-    return SteadySteps(steady.first + warmup, steady.last + warmup, steady.period, note)
+    kinds, traffic, calls = _tabulate_traffic(ledger, steps)
+    start, steady = _skip_initial_phase(kinds, traffic[warmup:], calls[warmup:])
+    skipped = warmup + start
+    notes = [f"counted from step {skipped + 1}, {steady.note}" if skipped else steady.note] if steady.note else []
+    if start > 1:
+        notes.append(
+            f"the step time leaves out steps 1 to {skipped + 1}, whose traffic differs from that of all later steps"
+        )
+    return SteadySteps(steady.first + skipped, steady.last + skipped, steady.period, "; ".join(notes) or None)
+
+
+def _skip_initial_phase(
+    kinds: Sequence[tuple[str, str, str]], traffic: NDArray[np.float64], calls: NDArray[np.float64]
+) -> tuple[int, SteadySteps]:
+    """Return the fewest rows after which the traffic repeats, and the steady steps among the remaining rows."""
+    steps = len(traffic)
+    whole = _select_periods(kinds, traffic)
+    changes = 2 + np.flatnonzero(~_are_alike(traffic[1:-2], calls[1:-2], traffic[2:-1], calls[2:-1]))
+    for first in [1, *changes[:_MAX_STARTS].tolist()]:
+        steady = whole if first == 1 else _select_periods(kinds, traffic[first - 1 :])
+        like = _are_alike(traffic, calls, traffic[first], calls[first])
+        # The quiet steps after the last of several irregular synchronizations are no new phase.
+        is_new = not (
+            like[1:first].any() or _are_alike(traffic, calls, traffic[first + 1], calls[first + 1])[1:first].any()
+        )
+        recurs = like[max(first + 1, (first + steps) // 2) :].any() or (first == 1 and steady.period != 1)
+        if steady.period and is_new and recurs:
+            return first - 1, steady
+    if whole.period != 1 or steps > 4:
+        return 0, whole
+    if (calls[-1] >= calls[-2]).all():  # the last step adds its teardown to the one before
+        return 0, whole._replace(first=steps - 1)
+    # One-off transfers only add calls, so the step with fewer is the likelier to repeat.
+    missing = np.maximum(traffic[-2] - traffic[-1], 0).sum()
+    is_lighter = calls[-1].sum() < calls[-2].sum() and missing <= _TOLERANCE * traffic[-2].sum()
+    step = steps if is_lighter else steps - 1
+    return 0, SteadySteps(step, step, 1, whole.note or _TOO_FEW_NOTE)
+
+
+def _are_alike(
+    traffic: NDArray[np.float64], calls: NDArray[np.float64], sizes: NDArray[np.float64], counts: NDArray[np.float64]
+) -> NDArray[np.bool_]:
+    """Return which rows have the calls ``counts``, and about the bytes ``sizes``."""
+    return np.asarray(((np.abs(traffic - sizes) <= _TOLERANCE * sizes) & (calls == counts)).all(axis=1))
 
 
 def _select_periods(kinds: Sequence[tuple[str, str, str]], traffic: NDArray[np.float64]) -> SteadySteps:
@@ -111,13 +154,16 @@ def _select_periods(kinds: Sequence[tuple[str, str, str]], traffic: NDArray[np.f
 
 def _tabulate_traffic(
     ledger: Mapping[str, Sequence[Any]], steps: int
-) -> tuple[list[tuple[str, str, str]], NDArray[np.float64]]:
-    """Return each (group, operation, purpose), and their payload bytes with the shape (steps, kinds)."""
-    sizes: dict[tuple[str, str, str], list[int]] = defaultdict(lambda: [0] * steps)
+) -> tuple[list[tuple[str, str, str]], NDArray[np.float64], NDArray[np.float64]]:
+    """Return each (group, operation, purpose), and their payload bytes and calls with the shape (steps, kinds)."""
+    totals: dict[tuple[str, str, str], list[list[int]]] = defaultdict(lambda: [[0] * steps, [0] * steps])
     for step, group, op, purpose, size in zip(*(ledger[name] for name in TRAFFIC_COLUMNS), strict=True):
         if 1 <= step <= steps:
-            sizes["" if op == "send" else group, op, purpose][step - 1] += size
-    return list(sizes), np.array(list(sizes.values()), dtype=np.float64).reshape(-1, steps).T
+            sizes, calls = totals["" if op == "send" else group, op, purpose]
+            sizes[step - 1] += size
+            calls[step - 1] += 1
+    table = np.array(list(totals.values()), dtype=np.float64).reshape(-1, 2, steps)
+    return list(totals), table[:, 0].T, table[:, 1].T
 
 
 def _find_period(shares: NDArray[np.float64], busiest: int) -> int | None:

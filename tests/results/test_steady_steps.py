@@ -44,10 +44,40 @@ def test_rare_small_transfers_make_no_period():
 
 @pytest.mark.parametrize(
     "rows",
-    [synchronize(range(1, 11)), synchronize([2, 4, 8, 16]), synchronize(range(1, 21)) + synchronize([20], 5 * MODEL)],
-    ids=["warm-up", "growing period", "large last step"],
+    [synchronize([2, 4, 8, 16]), synchronize(range(1, 21)) + synchronize([20], 5 * MODEL)],
+    ids=["growing period", "large last step"],
 )
 def test_irregular_traffic_gets_a_note(rows):
     steady, _ = summarize(20, rows)
     assert (steady.first, steady.last) == (2, 19)
     assert steady.note is not None
+
+
+@pytest.mark.parametrize("period", [1, 2, 5])
+@pytest.mark.parametrize("warmup", [3, 10, 40])
+def test_an_initial_phase_of_any_length_is_left_out(warmup, period):
+    steps = warmup + 3 * period + 2
+    thin = synchronize(range(warmup + period, steps + 1, period), MODEL // 100)
+    steady, mean = summarize(steps, synchronize(range(1, warmup + 1)) + thin)
+    assert steady.first > warmup
+    assert (steady.period, mean) == (period, pytest.approx(MODEL // 100 / period))
+    assert f"1 to {warmup}," in steady.note
+
+
+@pytest.mark.parametrize("steps", range(3, 9))
+def test_a_few_bytes_that_only_the_second_step_sends_are_left_out(steps):
+    rebuild = [(2, "sites", "broadcast", "ddp_sync", 8)] * 2
+    steady, mean = summarize(steps, synchronize(range(1, steps + 1)) + rebuild)
+    assert (steady.first, mean) == (3, MODEL)
+    assert (steady.note is None) == (steps > 3)
+
+
+def test_of_three_steps_the_second_is_kept_if_the_third_lacks_its_synchronization():
+    steady, mean = summarize(3, synchronize([2]) + synchronize([2], 8))
+    assert (steady.first, steady.last, mean) == (2, 2, MODEL + 8)
+    assert steady.note is not None
+
+
+def test_traffic_that_keeps_growing_has_no_steady_phase():
+    rows = [row for step in range(1, 41) for row in synchronize([step], step * MODEL)]
+    assert summarize(40, rows)[0][:3] == (2, 39, None)
