@@ -22,7 +22,10 @@ ATTENTION_BLOCK = 128
 ATTENTION_BACKWARD = 2.5
 #: Elementwise operators read their saved inputs as well as the gradient, so they move about twice as much in backward.
 ELEMENTWISE_BACKWARD = 2.0
-_OPTIONAL_PARTS = ("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls", "logits")
+_OPTIONAL_PARTS = (
+    *("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls", "logits"),
+    *("eager_calls", "eager_bytes"),
+)
 
 
 def to_matmul_dtype(dtype: object) -> MatmulDtype:
@@ -146,6 +149,9 @@ class PassOperators(NamedTuple):
         compiled_activations: The part of ``activations`` that is under ``torch.compile``.
         compiled_calls: The same for ``calls``.
         logits: The part of ``activations`` that only a cross entropy reads. A launch does not know it.
+        eager_calls: The part of ``calls`` that a launch has seen run eagerly. They add no ``activations`` or
+            ``weights``, because the operators between them were seen too.
+        eager_bytes: The memory traffic of those other operators, in their own dtypes.
     """
 
     attention_flops: float = 0.0
@@ -159,6 +165,12 @@ class PassOperators(NamedTuple):
     compiled_activations: float = 0.0
     compiled_calls: float = 0.0
     logits: float = 0.0
+    eager_calls: float = 0.0
+    eager_bytes: float = 0.0
+
+    def mark_eager(self) -> PassOperators:
+        """Return the same operators without the estimate of those between them."""
+        return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
         """Return the same operators under ``torch.compile``."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_command
-from simdist.launcher.driver.caveats import describe_caveats
+from simdist.launcher.driver.caveats import describe_caveats, find_launch_range
 from simdist.launcher.driver.execution import launch_script
 from simdist.launcher.driver.host_limit import describe_host_limit
 from simdist.machine.terminal import print_notice
@@ -22,7 +22,7 @@ from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.grid import expand_grid
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
-from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
+from simdist.timing.compute.uncertainty import is_estimated
 from simdist.units import SECONDS_PER_DAY, format_days, format_rate, format_size, format_time
 
 #: Number of kinds of communication that the summary lists.
@@ -70,7 +70,7 @@ def run_launch(
             title = ", ".join(f"{key}={value}" for key, value in changes.items() if key != "network.bandwidth")
             print("\n" + (title and f"{title}: ") + describe_launch(result, override(settings, changes), bottleneck))
         if measured is None and is_estimated(settings.compute) and settings.launch.compute != "measured":
-            low, high = find_compute_range(settings.compute)
+            low, high = find_launch_range(summary, settings.compute)
             print(
                 f"GPU time is estimated, and may be {low:g} to {high:g} times as long. To scale it to a step that you "
                 "timed on these GPUs, add --measured 1.2s."

@@ -48,11 +48,12 @@ class Arena:
 
     def view(self, offset: int, numel: int, dtype: torch.dtype) -> Tensor:
         """Return the ``numel`` elements at ``offset`` as a flat tensor."""
-        if (end := offset + numel * dtype.itemsize) >= self._bytes.numel():
+        mapped = self._bytes  # another thread may map the file again
+        if (end := offset + numel * dtype.itemsize) >= mapped.numel():
             # Earlier views keep their own mapping of the same pages. An inference tensor could not be written later.
             with torch.inference_mode(False):
-                self._bytes = torch.frombuffer(mmap.mmap(self.descriptor, 0), dtype=torch.uint8)
-        return self._bytes[offset:end].view(dtype)
+                mapped = self._bytes = torch.frombuffer(mmap.mmap(self.descriptor, 0), dtype=torch.uint8)
+        return mapped[offset:end].view(dtype)
 
     def close(self) -> None:
         """Close the file in this process. Existing views stay valid."""

@@ -49,12 +49,16 @@ def describe_call(call: Call) -> str:
         options.append(f"parts {list(call.inputs)} in and {list(call.outputs)} out")
     if call.op in ("broadcast", "reduce", "gather", "scatter"):
         options.append(f"root {call.members[call.peer or 0]}")
+    if call.is_background:
+        options.append("in a second thread")
     return f"{call.op}{size}{''.join(f', {option}' for option in options)} at {call.site}"
 
 
 def calls_agree(first: Call, second: Call, i: int, j: int) -> bool:
     """Return whether the calls of the group ranks ``i`` and ``j`` can be parts of one collective."""
     if (first.op, first.dtype, first.peer, first.detail) != (second.op, second.dtype, second.peer, second.detail):
+        return False
+    if first.is_background != second.is_background:
         return False
     if first.op == "all_to_all":
         return first.inputs[j] == second.outputs[i] and second.inputs[i] == first.outputs[j]

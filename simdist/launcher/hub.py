@@ -3,6 +3,8 @@
 Ranks post calls without blocking and wait for them later. Results do not depend on the order in which calls arrive.
 Whatever would be a race is therefore decided only when no rank is running: receives from any rank, timeouts, and the
 store's counters, queues and queries. Timeouts expire on a logical clock that advances only then.
+
+A rank's state is that of its main thread. The collectives of its other threads are answered as soon as they end.
 """
 
 from __future__ import annotations
@@ -15,7 +17,18 @@ from torch import Tensor
 
 from simdist.communication.event_log import WARMUP_COLUMN
 from simdist.launcher.collectives import calls_agree, compute_outputs, describe_call, find_placeholder, name_ranks
-from simdist.launcher.protocol import Call, Exit, Failure, NoData, Outcome, Reply, StepRecord, StoreRequest, Wait
+from simdist.launcher.protocol import (
+    BackgroundReply,
+    Call,
+    Exit,
+    Failure,
+    NoData,
+    Outcome,
+    Reply,
+    StepRecord,
+    StoreRequest,
+    Wait,
+)
 from simdist.launcher.shapes.roles import MissingRanksError
 from simdist.launcher.shapes.sample import RankSample, fill_absent
 from simdist.launcher.store_state import StoreState
@@ -103,6 +116,8 @@ class Hub:
             assert data is not None
             self._retries.clear()
             self._post(rank, message, data)
+            if message.is_background:
+                self._cancel_background_calls()
         elif isinstance(message, StepRecord):
             self._retries.clear()
             self._steps[rank] += message.trains
@@ -116,6 +131,7 @@ class Hub:
             self._waiting.pop(rank, None)
             if (error := self._exits.setdefault(rank, message).error) is not None:
                 self._fail(rank, error)
+            self._cancel_background_calls()
         else:
             self._waiting[rank] = message
             self._blocked_at[rank] = self._now
@@ -125,7 +141,10 @@ class Hub:
 
     def start_ranks(self, start: Callable[[list[int]], Sequence[RankPort]]) -> None:
         """If the ranks of a sample are idle and need others, call ``start`` with those."""
-        if self._sample is not None and self.is_idle and not self.failed:
+        if self._sample is None or self.failed:
+            return
+        # A main thread may be waiting for its background call, which the hub cannot see.
+        if self.is_idle or (self._sample.wanted and self._list_background_calls()):
             try:
                 ranks = self._sample.take_wanted(self._exits)
             except MissingRanksError as error:
@@ -152,9 +171,10 @@ class Hub:
         error = "; ".join(problems[:_MAX_LISTED]) + ("; ..." if len(problems) > _MAX_LISTED else "")
         peak_rss = max((exit.peak_rss for exit in exits.values()), default=0)
         shapes = tuple((rank, exit.shapes) for rank, exit in exits.items() if exit.shapes)
-        return Outcome(
-            error or None, tuple(notes), peak_rss, frozenset(self._encoded), frozenset(self._exemptions), shapes
-        )
+        idle = frozenset[str]().union(*(exit.idle_wrappers for exit in exits.values()))
+        background = max((exit.background_bytes for exit in exits.values()), default=0)
+        codecs = frozenset(self._encoded), frozenset(self._exemptions)
+        return Outcome(error or None, tuple(notes), peak_rss, *codecs, shapes, idle, background)
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
@@ -244,8 +264,22 @@ class Hub:
     def _finish(self, rank: int, call: Call, output: Tensor | None, reply: int | Reply | NoData = 0) -> None:
         if output is not None and rank not in self._exits:
             self._ports[rank].write(call, output)
-        self._finished[rank, call.number] = reply
-        self._resume(rank)
+        if not call.is_background:
+            self._finished[rank, call.number] = reply
+            self._resume(rank)
+        elif rank not in self._exits:
+            self._ports[rank].reply(BackgroundReply(call.number, reply))
+
+    def _list_background_calls(self) -> list[tuple[str, tuple[int, ...], int]]:
+        return [key for key, posted in self._open.items() if any(call.is_background for call, _ in posted.values())]
+
+    def _cancel_background_calls(self) -> None:
+        """End those that lack a rank which has exited."""
+        for key in self._list_background_calls():
+            _, members, _ = key
+            if any(rank in self._exits and place not in self._open[key] for place, rank in enumerate(members)):
+                for place, (call, _) in self._open.pop(key).items():
+                    self._finish(members[place], call, None, Reply.STOP)
 
     # -- waits --------------------------------------------------------------------------------------------------------
 

@@ -13,8 +13,9 @@ from simdist.errors import InputError
 
 #: Seconds that a rank has to exit once it is told to.
 EXIT_SECONDS = 10.0
-#: The failure of a rank after which the driver starts the launch again, without ``fast_forward``.
+#: The failures of a rank after which the driver starts the launch again, without ``fast_forward`` or ``finds_updates``.
 LATE_PARTIAL_BACKWARD = "ran a partial or repeated backward pass after passes had been replayed"
+LATE_END_STEP = "ended a step itself after changes of its weights had been taken for steps"
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class ScriptSpec:
         flops_per_second: The simulated device's speed, to convert measured seconds to FLOPs; None to count FLOPs.
         scratch: With ``shapes_only``, the temporary folder for what the script must not write elsewhere.
         device, device_bytes: The simulated device's name and memory, which the script can ask for.
+        finds_updates: Whether a change of the weights ends a step, if the script has no optimizer.
     """
 
     script: str
@@ -48,6 +50,7 @@ class ScriptSpec:
     scratch: str = ""
     device: str = "h100"
     device_bytes: float | None = None
+    finds_updates: bool = True
 
     def hash_script(self) -> str | None:
         """Return the SHA-256 of the script's file, or None for a module. Raise InputError if it cannot be read."""
@@ -74,6 +77,7 @@ class Call(NamedTuple):
         site: The script's line that made the call, for error messages.
         exemption: Why the codec that ``--wire`` selects for ``op`` does not apply, if it does not.
         placeholder: If the input, or without one the output, has no data: the number that it reads as.
+        is_background: Whether another thread than the main one has made the call. It is then not recorded.
     """
 
     number: int
@@ -90,6 +94,7 @@ class Call(NamedTuple):
     site: str = ""
     exemption: str = ""
     placeholder: float | None = None
+    is_background: bool = False
 
     @property
     def has_unequal_parts(self) -> bool:
@@ -131,6 +136,13 @@ class NoData(NamedTuple):
     value: float
 
 
+class BackgroundReply(NamedTuple):
+    """The end of the background call ``number``, which needs no :class:`Wait`. STOP means that a member has exited."""
+
+    number: int
+    reply: int | Reply | NoData
+
+
 class StepLimitReached(SystemExit):
     """Ends a script after ``max_steps``, as ``sys.exit()`` would."""
 
@@ -141,8 +153,11 @@ class Failure(NamedTuple):
     error: str
 
 
-#: ``skipped_matmuls`` are skipped kernels that multiply matrices, and so have FLOPs that are not counted.
-CaveatKind: TypeAlias = Literal["float32", "unfused_attention", "skipped_kernels", "skipped_matmuls"]
+#: ``skipped_matmuls`` are skipped kernels that multiply matrices, and so have FLOPs that are not counted. ``unfitted``
+#: are convolutions and recurrent layers. ``host`` is work in host memory, which is not timed.
+CaveatKind: TypeAlias = Literal[
+    "float32", "unfused_attention", "skipped_kernels", "skipped_matmuls", "unfitted", "host"
+]
 
 
 class Caveat(NamedTuple):
@@ -196,12 +211,19 @@ class ShapeReport(NamedTuple):
 
 
 class Exit(NamedTuple):
-    """A rank's last message: why it failed, if it did, remarks on its recording, and its peak memory in bytes."""
+    """A rank's last message: why it failed, if it did, remarks on its recording, and its peak memory in bytes.
+
+    Attributes:
+        idle_wrappers: The data-parallel wrappers that it has applied, if it has never reduced a gradient with others.
+        background_bytes: The inputs of the collectives of its other threads.
+    """
 
     error: str | None
     notes: tuple[str, ...] = ()
     peak_rss: int = 0
     shapes: ShapeReport | None = None
+    idle_wrappers: frozenset[str] = frozenset()
+    background_bytes: int = 0
 
 
 class Outcome(NamedTuple):
@@ -219,6 +241,8 @@ class Outcome(NamedTuple):
     encoded: frozenset[str] = frozenset()
     exemptions: frozenset[tuple[str, str]] = frozenset()
     shapes: tuple[tuple[int, ShapeReport], ...] = ()
+    idle_wrappers: frozenset[str] = frozenset()
+    background_bytes: int = 0
 
     def explain_unencoded(self, op: str) -> str:
         """Return why the codec for ``op`` was never applied."""

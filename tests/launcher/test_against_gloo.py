@@ -50,7 +50,8 @@ def launched(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.fixture(scope="module")
 def called(tmp_path_factory: pytest.TempPathFactory) -> Run:
     folder = tmp_path_factory.mktemp("called")
-    return simdist.launch(call_table.__file__, [folder], workers=WORLD, out=folder / "run")
+    settings = {"compute.launch": 0}  # the operators that prepare a call then take next to no time
+    return simdist.launch(call_table.__file__, [folder], workers=WORLD, out=folder / "run", settings=settings)
 
 
 @pytest.fixture(scope="module")

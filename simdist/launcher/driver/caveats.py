@@ -1,4 +1,4 @@
-"""The parts of a launched step that may differ on a GPU: float32 matmuls, unfused attention and skipped kernels."""
+"""The parts of a launched step that may differ on a GPU, or whose time is less certain or left out."""
 
 from __future__ import annotations
 
@@ -11,17 +11,23 @@ from simdist.compute_types import add_operators
 from simdist.errors import join_first
 from simdist.launcher.protocol import Caveat
 from simdist.results.steady_steps import SteadySteps
-from simdist.runs.retime.launch_shares import assess_caveats
+from simdist.runs.retime.launch_shares import assess_caveats, estimate_host_seconds
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.timing_config import HasTimingConfig
+from simdist.timing.compute.settings import ComputeSettings
+from simdist.timing.compute.uncertainty import UNFITTED_MODEL, ComputeRange, find_compute_range
+from simdist.units import format_size, format_time
 
 #: The headline names a kind of work above this share of the step or of the peak memory.
 _MAX_SILENT_SHARE = 0.1
 _MAX_LINES = 3
+#: Beyond this many bytes per step, the collectives of other threads carry more than metrics.
+_MAX_BACKGROUND_BYTES = 4096
 _SUBJECTS = {
     "float32": "float32 matmuls take",
     "unfused_attention": "Unfused attention takes",
     "skipped_kernels": "Skipped GPU kernels take",
+    "unfitted": "Convolutions and recurrent layers, whose speed is a guess, take",
 }
 _ADVICE = {
     "float32": "float32 matmuls are timed without TF32, which the script has not allowed. If it runs them in another "
@@ -64,13 +70,31 @@ def summarize_caveats(
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     """Return the headline's sentences on the caveats that matter."""
     sentences = []
+    if wrappers := " and ".join(summary.get("idle_wrappers", ())):
+        sentences.append(f"The script wraps a model in {wrappers}, but no gradient was reduced between ranks.")
+    if (size := summary.get("background_bytes", 0)) > _MAX_BACKGROUND_BYTES * summary["steps"]:
+        sentences.append(
+            f"The time and bytes omit the collectives of other threads, with {format_size(size)} per rank."
+        )
     for entry in summary.get("caveats", ()):
         where = f" ({join_first(entry['lines'], _MAX_LINES)})" if entry["lines"] else ""
         if entry["kind"] == "skipped_matmuls":  # their FLOPs are unknown, so no share is given
             sentences.append(f"The time omits the FLOPs of skipped GPU kernels that multiply matrices{where}.")
+        elif entry["kind"] == "host":
+            if entry["step_share"] > _MAX_SILENT_SHARE:
+                seconds = format_time(float(f"{estimate_host_seconds(entry):.2g}"))
+                sentences.append(f"The time omits work on the host, which takes about {seconds} on one core{where}.")
         elif shares := _list_large_shares(entry):
             sentences.append(f"{_SUBJECTS[entry['kind']]} {' and '.join(shares)}{where}.")
     return sentences
+
+
+def find_launch_range(summary: Mapping[str, Any], compute: ComputeSettings) -> ComputeRange:
+    """Return the range of the GPU time, which is wider if the script's model is unlike the fitted ones."""
+    low, high = find_compute_range(compute)
+    if any(entry["kind"] == "unfitted" and _list_large_shares(entry) for entry in summary.get("caveats", ())):
+        return ComputeRange(min(low, UNFITTED_MODEL.low), max(high, UNFITTED_MODEL.high))
+    return ComputeRange(low, high)
 
 
 def _list_large_shares(entry: Mapping[str, Any]) -> list[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
+import ast
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,15 @@ from simdist.launcher.driver.measured_speed import MeasuredLaunch
 from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.driver.shapes import review_shapes, summarize_memory
 from simdist.launcher.host_process import run_on_local_host
-from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD, HostMessage, Outcome, ScriptSpec, Spawned, StepRecord
+from simdist.launcher.protocol import (
+    LATE_END_STEP,
+    LATE_PARTIAL_BACKWARD,
+    HostMessage,
+    Outcome,
+    ScriptSpec,
+    Spawned,
+    StepRecord,
+)
 from simdist.launcher.torch_versions import check_torch_version
 from simdist.machine.signals import defer_signals, handle_signals
 from simdist.ray.address import reject_client_address
@@ -28,8 +36,12 @@ from simdist.runs.measured_step import MeasuredStep
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 from simdist.scenario.overrides import override
+from simdist.units import format_size
 
-_SPAWNING_CALL = re.compile(rb"\b(spawn|start_processes|(?<!psutil\.)Process)\(|ddp_spawn")
+_RESTARTS = {LATE_PARTIAL_BACKWARD: "with launch.fast_forward=false", LATE_END_STEP: "with only its own steps"}
+#: The functions that start processes, and Lightning's strategy that does so.
+_SPAWNING_CALLS = ("spawn", "start_processes", "Process")
+_SPAWNING_STRATEGY = "ddp_spawn"
 
 
 @handle_signals()
@@ -56,10 +68,15 @@ def launch_script(
         RunError: if the script fails. The folder contains the steps that all ranks have finished.
     """
     check_torch_version()
-    with suppress(AbandonedLaunchError):
-        return _attempt_launch(settings, out, ray_address, stdout, log, measured)
-    log(f"the script {LATE_PARTIAL_BACKWARD}, so it starts again with launch.fast_forward=false")
-    return _attempt_launch(override(settings, {"launch.fast_forward": False}), out, ray_address, stdout, log, measured)
+    reasons: set[str] = set()
+    while True:
+        try:
+            return _attempt_launch(settings, out, ray_address, stdout, log, measured, LATE_END_STEP not in reasons)
+        except AbandonedLaunchError as error:
+            reasons.add(str(error))
+            log(f"the script {error}, so it starts again {_RESTARTS[str(error)]}")
+        if LATE_PARTIAL_BACKWARD in reasons:
+            settings = override(settings, {"launch.fast_forward": False})
 
 
 def _attempt_launch(
@@ -69,9 +86,10 @@ def _attempt_launch(
     stdout: int | None,
     log: Callable[[str], None],
     measured: MeasuredStep | None,
+    finds_updates: bool,
 ) -> Path:
     speed = MeasuredLaunch(settings, measured)
-    spec = build_spec(settings)
+    spec = replace(build_spec(settings), finds_updates=finds_updates)
     losses = read_losses(settings)
     environment: dict[str, Any] = {"seed": settings.seed, "script_sha256": spec.hash_script(), "notes": []}
     record = LaunchRecord(settings, lambda row: recorder.step(row))
@@ -102,9 +120,9 @@ def _attempt_launch(
                         settings = _adopt_workers(settings, message.workers)
                         results = LaunchFolder(recorder, LaunchRecord(settings, recorder.step), settings)
                         recorder.begin(settings.to_yaml(), environment)
-                if LATE_PARTIAL_BACKWARD in (outcome.error or ""):
+                if reason := next((one for one in _RESTARTS if one in (outcome.error or "")), None):
                     roll_back()
-                    raise AbandonedLaunchError
+                    raise AbandonedLaunchError(reason)
             if outcome.error is None:
                 results.record.finish(complete=True)
                 status = "done"
@@ -125,6 +143,10 @@ def _attempt_launch(
             *(_review(results, outcome) if status == "done" else ()),
         ]
         entries: dict[str, Any] = {"status": status, "peak_rss_bytes": outcome.peak_rss, "notes": notes}
+        if outcome.idle_wrappers and settings.workers > 1 and status == "done":
+            entries["idle_wrappers"] = sorted(outcome.idle_wrappers)
+        if outcome.background_bytes:
+            entries["background_bytes"] = outcome.background_bytes
         if outcome.shapes and status == "done":
             entries["peak_memory"] = summarize_memory(outcome.shapes, settings.compute)
         try:
@@ -153,7 +175,7 @@ def build_spec(settings: LaunchSettings) -> ScriptSpec:
     rate = compute.rates.get(("training", ""), compute.flops_per_second)
     return ScriptSpec(
         **script.model_dump(exclude={"compute", "spawn", "tokens_per_step"}),
-        spawn=_mentions_spawning(script) if script.spawn is None else script.spawn,
+        spawn=_may_spawn(script) if script.spawn is None else script.spawn,
         workers=settings.workers,
         seed=settings.seed,
         device=settings.compute.device,
@@ -163,12 +185,16 @@ def build_spec(settings: LaunchSettings) -> ScriptSpec:
     )
 
 
-def _mentions_spawning(script: ScriptSettings) -> bool:
+def _may_spawn(script: ScriptSettings) -> bool:
+    """Return whether to start rank 0 alone. A wrong guess only delays the other ranks, or fails with advice."""
     file = script.script.replace(".", "/") + ".py" if script.module else script.script
     try:
-        return bool(_SPAWNING_CALL.search(Path(script.directory, file).read_bytes()))
-    except OSError:
+        nodes = list(ast.walk(ast.parse(Path(script.directory, file).read_bytes())))
+    except (OSError, SyntaxError, ValueError):
         return False
+    called = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)} - {"psutil.Process"}
+    texts = {node.value for node in nodes if isinstance(node, ast.Constant)}
+    return _SPAWNING_STRATEGY in texts or any(name.rpartition(".")[2] in _SPAWNING_CALLS for name in called)
 
 
 def _adopt_workers(settings: LaunchSettings, workers: int) -> LaunchSettings:
@@ -208,6 +234,9 @@ def _review(results: LaunchFolder, outcome: Outcome) -> list[str]:
         for op, codec in settings.launch.wire.items()
         if op not in outcome.encoded
     ]
+    if outcome.background_bytes:
+        size = format_size(outcome.background_bytes)
+        notes.append(f"collectives in other threads than the main one, with {size} of input per rank, are not counted")
     if not results.has_steps:
         notes.append(
             "no update of a torch.optim.Optimizer was seen, so the whole script is one step; call "

@@ -63,8 +63,9 @@ def simulate_one_site(run: Run, conditions: Conditions) -> OneSiteTimes | None:
 
 
 def _compresses(log: EventLog) -> bool:
-    """Return whether a DDP communication hook computes, as PowerSGD does."""
-    return any(isinstance(op, ComputeOp) and op.purpose == "grad_reduce" for wave in log.waves for op in wave)
+    """Return whether a DDP communication hook multiplies matrices, as PowerSGD does."""
+    ops = (op for wave in log.waves for op in wave if isinstance(op, ComputeOp))
+    return any(op.purpose == "grad_reduce" and op.flops for op in ops)
 
 
 def _iter_crossing(log: EventLog, mesh: MeshShape, site: Sequence[int]) -> Iterator[list[CollectiveOp | SendOp]]:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from simdist.communication.descriptors import ComputeOp
 from simdist.launcher.fast_forward.tape import ComputeBuffer, ResultTemplate, Segment, Tape, merge_ops
 from simdist.launcher.rank.call_signature import NotRepeatableError, Signature, describe_call
+from simdist.launcher.rank.operator_bytes import count_bytes
 
 
 class Observation:
@@ -36,6 +37,8 @@ class Observation:
         self._backward: list[ComputeOp] = []
         #: For each tensor of the call, the length of ``_backward`` when it last received a gradient.
         self._ready: dict[int, int] = {}
+        #: The bytes of the gradient that each edge has received from the call's nodes.
+        self._received: dict[Hashable, int] = {}
 
     def run(self, forward: Callable[..., Any], args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Any:
         """Return the result of the call, and record it unless it communicates or changes its arguments or state."""
@@ -79,20 +82,32 @@ class Observation:
                     targets[position] = index
         if self._tape is not None:
             node.register_prehook(self._begin_node)
-            node.register_hook(partial(self._end_node, targets))
+            edges = [target and _name_edge(target, number) for target, number in node.next_functions]
+            node.register_hook(partial(self._end_node, targets, edges))
 
     def _begin_node(self, grads: Any) -> None:
         self._buffer.read()
         self._buffer.flushes = []
 
-    def _end_node(self, targets: dict[int, int], results: Any, grads: Any) -> None:
+    def _end_node(self, targets: dict[int, int], edges: Sequence[Hashable], results: Any, grads: Any) -> None:
         if self._buffer.flushes:  # it has communicated, or run another backward pass
             self._tape = None
         self._buffer.flushes = None
         self._backward += self._buffer.read()
+        for edge, gradient in zip(edges, results, strict=True):
+            if edge is not None and gradient is not None:
+                self._add_sum(edge, gradient)
         for position, index in targets.items():
             if results[position] is not None:
                 self._ready[index] = len(self._backward)
+
+    def _add_sum(self, edge: Hashable, gradient: Tensor) -> None:
+        """Record the sum with an edge's earlier gradients, which autograd computes only after a node's hooks."""
+        size = count_bytes(gradient)
+        if edge in self._received:
+            self._backward += self._buffer.context.meter.describe_sum(self._received[edge] + size + gradient.nbytes)
+            size = gradient.nbytes
+        self._received[edge] = size
 
     def finish(self) -> Tape | None:
         """Return the tape once the step has ended, or None if the call cannot be replayed."""

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import functools
-import linecache
-import re
-import sys
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import replace
-from types import ModuleType
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -23,7 +19,6 @@ from simdist.launcher.fast_forward.tape import ComputeBuffer, Tape
 from simdist.launcher.protocol import LATE_PARTIAL_BACKWARD
 from simdist.launcher.rank.call_signature import NotRepeatableError, describe_call
 from simdist.launcher.rank.context import RankContext
-from simdist.user_frames import is_user_module
 
 #: Calls are recorded once this many steps in a row have had equal backward passes.
 _EQUAL_STEPS = 8
@@ -35,7 +30,6 @@ _MAX_TRIALS = 3
 _MAX_TAPES = 16
 #: Optimizers whose updates have no FLOPs, and change nothing that has data but their step counters.
 _SKIPPED_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
-_PARTIAL_BACKWARD = re.compile(r"\b(retain_graph|create_graph|autograd\.grad)\b")
 _REPLAY_NOTE = f"equal passes were replayed, and checked every {_CHECK_INTERVAL} steps"
 _REMEDY = "--set launch.fast_forward=false runs every step in full"
 
@@ -55,7 +49,8 @@ class PassReplayer:
         #: The tapes of each module by signature, or None if it cannot be replayed.
         self._tapes: WeakKeyDictionary[nn.Module, dict[Hashable, Tape] | None] = WeakKeyDictionary()
         self._observations: list[Observation] = []
-        self._local_optimizers: WeakSet[Optimizer] = WeakSet()
+        #: For each optimizer that does not communicate, the IDs of the parameters of its last update, and its cost.
+        self._updates = WeakKeyDictionary[Optimizer, tuple[list[int], list[ComputeOp]]]()
         #: The distinct steps so far, by their operations without rounding errors.
         self._known: dict[Hashable, StepOps] = {}
         self._seen_in_full: set[Hashable] = set()
@@ -119,16 +114,19 @@ class PassReplayer:
                 return step(optimizer, *args, **kwargs)
             params = [x for group in optimizer.param_groups for x in group["params"] if x.grad is not None]
             states = [optimizer.state.get(x, {}) for x in params]
-            if self.has_replayed and optimizer in self._local_optimizers and all(states):
+            updated, ops = self._updates.get(optimizer, ([], []))
+            if self.has_replayed and params and list(map(id, params)) == updated:
                 with self._context.meter.pause():
                     for state in states:
                         if "step" in state:
                             state["step"] += 1
+                self._buffer.add(ops)
                 return None
             posted = self._context.hub.posted
+            has_state = all(states)
             result = step(optimizer)
-            if self._context.hub.posted == posted:
-                self._local_optimizers.add(optimizer)
+            if has_state and self._context.hub.posted == posted:
+                self._updates[optimizer] = list(map(id, params)), self._buffer.read()
             return result
 
         return update
@@ -145,11 +143,8 @@ class PassReplayer:
         self._backward_flops.append(flops)
         if self._backward_flops.count(flops) < _EQUAL_STEPS:
             return
-        # Such a call may come only now and then, as in lazy regularization, and the launch would have to start again.
-        self._is_enabled = not _mentions_partial_backward()
-        if self._is_enabled:
-            self._buffer = ComputeBuffer(self._context)
-            self._intercept_calls()
+        self._buffer = ComputeBuffer(self._context)
+        self._intercept_calls()
 
     def _give_up(self, note: str) -> None:
         self._is_enabled = False
@@ -236,14 +231,6 @@ class PassReplayer:
             return observation.run(module.forward, args, kwargs, signature.tensors)
         finally:
             self._is_observing = False
-
-
-def _mentions_partial_backward() -> bool:
-    """Return whether the script's own modules name a way to run a partial or repeated backward pass."""
-    modules = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-    files = [str(names.get("__file__")) for names in modules if is_user_module(names)]
-    lines = (line for file in files if file.endswith(".py") for line in linecache.getlines(file))
-    return any(map(_PARTIAL_BACKWARD.search, lines))
 
 
 def _has_hooks(optimizer: Optimizer) -> bool:

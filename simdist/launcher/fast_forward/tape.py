@@ -14,6 +14,7 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import add_operators
 from simdist.launcher.placement import Place, get_mark, set_mark
 from simdist.launcher.rank.call_signature import NotRepeatableError, Signature
+from simdist.launcher.rank.compute_meters import describe_pass_traffic
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.shapes.placeholders import allocate_like, get_value, set_value, to_meta
 
@@ -52,7 +53,7 @@ class ComputeBuffer:
 def merge_ops(ops: Iterable[ComputeOp]) -> list[ComputeOp]:
     """Return one operation for all of each kind, in the meter's order, in which those without FLOPs come last."""
     kinds: dict[Hashable, list[ComputeOp]] = {}
-    for op in sorted(ops, key=lambda op: not op.flops):
+    for op in sorted(ops, key=lambda op: "" if op.flops else op.what):
         kinds.setdefault((op.purpose, op.what, op.work, op.format, op.method), []).append(op)
     return [
         replace(
@@ -187,12 +188,13 @@ class _ReplayedSegment(torch.autograd.Function):
         inputs = vars(ctx).pop("inputs")
         count = len(ctx.segment.ready)
         with ctx.buffer.context.meter.pause():
-            return None, *map(_make_gradient, inputs[:count]), *[None] * (len(inputs) - count)
+            return None, *(_make_gradient(x, ctx.buffer) for x in inputs[:count]), *[None] * (len(inputs) - count)
 
 
-def _make_gradient(x: Tensor) -> Tensor | None:
-    """Return a placeholder, or None if it would only be added to another."""
+def _make_gradient(x: Tensor, buffer: ComputeBuffer) -> Tensor | None:
+    """Return a placeholder. If it would only be added to another, record that sum and return None."""
     has_hooks = x._backward_hooks or x._post_accumulate_grad_hooks
     if x.is_leaf and not has_hooks and x.grad is not None and get_value(x.grad) is not None:
+        buffer.add([describe_pass_traffic("backward", 3 * x.nbytes)])
         return None
     return _Blank.describe(x)._replace(value=1.0).allocate()

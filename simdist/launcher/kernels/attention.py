@@ -12,13 +12,14 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from simdist.launcher.rank.context import RankContext
-from simdist.launcher.rank.operator_counter import OperatorCounter, open_library
+from simdist.launcher.rank.operator_counter import OperatorCounter, hide_traffic, open_library
 from simdist.launcher.shapes.placeholders import set_value
 from simdist.workloads.flops.stand_ins import AttendedKeys, count_keys, run_masked_attention
 
 _SDPA = torch.ops.aten.scaled_dot_product_attention.default
 
 
+@hide_traffic()
 def run_fused(
     context: RankContext,
     inputs: Sequence[Tensor],

@@ -21,6 +21,7 @@ from torch import Tensor
 from simdist.errors import ProgramError
 from simdist.launcher.kernels.attention import run_fused
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.operator_counter import hide_traffic
 from simdist.launcher.shapes.placeholders import get_value
 from simdist.workloads.flops.stand_ins import AttendedKeys, count_keys
 
@@ -63,6 +64,7 @@ class _Call:
         left, right = (math.inf if size < 0 else int(size) for size in self.window_size)
         return left, 0 if self.causal else right
 
+    @hide_traffic()
     def run(self, context: RankContext, version: int = 2) -> tuple[Tensor, Tensor]:
         """Return the output, and the logsumexp [batch, heads, length] or [heads, tokens]."""
         is_packed = self.cu_seqlens_q is not None

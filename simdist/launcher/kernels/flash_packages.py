@@ -14,6 +14,7 @@ from torch.nn.attention import varlen
 from simdist.errors import ProgramError
 from simdist.launcher.kernels import flash_layers
 from simdist.launcher.kernels.flash_attention import attend_packed, build_flash_functions
+from simdist.launcher.kernels.fused_layers import fuse_operators
 from simdist.launcher.kernels.importer import StandInDistribution, StandInFinder
 from simdist.launcher.rank.context import RankContext
 
@@ -30,13 +31,13 @@ def provide_flash_attention(context: RankContext, finder: StandInFinder) -> None
         for version, release in _RELEASES.items()
     }
     padding = (flash_layers.index_first_axis, flash_layers.pad_input, flash_layers.unpad_input)
-    normalize = flash_layers.layer_norm_fn
+    normalize = fuse_operators(flash_layers.layer_norm_fn)
     finder.contents |= {
         **dict.fromkeys(("flash_attn", "flash_attn.flash_attn_interface"), versions[2]),
         **dict.fromkeys(("flash_attn_interface", "flash_attn_3", "flash_attn_3.flash_attn_interface"), versions[3]),
         **{f"flash_attn.{package}": {} for package in ("layers", "ops", "ops.triton")},
         "flash_attn.bert_padding": {function.__name__: function for function in padding},
-        "flash_attn.layers.rotary": {"apply_rotary_emb": flash_layers.apply_rotary_emb},
+        "flash_attn.layers.rotary": {"apply_rotary_emb": fuse_operators(flash_layers.apply_rotary_emb)},
         "flash_attn.ops.triton.layer_norm": {
             "layer_norm_fn": normalize,
             "rms_norm_fn": partial(normalize, is_rms_norm=True),

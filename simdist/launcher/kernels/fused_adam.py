@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from simdist.launcher.kernels.importer import StandInFinder
-from simdist.launcher.rank.operator_counter import OperatorCounter
+from simdist.launcher.rank.operator_bytes import count_bytes
+from simdist.launcher.rank.operator_counter import OperatorCounter, count_fused_kernel
 
 
 def provide_fused_adam(finder: StandInFinder) -> None:
@@ -30,7 +31,7 @@ def update_with_adam(chunk_size: int, overflow: Tensor, tensors: Sequence[list[T
     grads, params, means, squares = tensors
     update = torch._fused_adamw_ if decouples_decay else torch._fused_adam_
     options = {"lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "weight_decay": decay}
-    # The step tracker charges the update's memory traffic.
+    count_fused_kernel(sum(map(count_bytes, grads)) + 2 * sum(map(count_bytes, params + means + squares)), ())
     with torch.no_grad(), OperatorCounter.pause():
         steps = [torch.tensor(step if corrects_bias else math.inf, dtype=torch.float32)] * len(params)
         update(params, grads, means, squares, [], steps, amsgrad=False, maximize=False, **options)

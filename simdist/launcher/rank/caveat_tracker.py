@@ -21,6 +21,8 @@ class CountedCall(NamedTuple):
     format: MatmulDtype
     flops: float
     operators: PassOperators
+    #: Whether it is a convolution or a recurrent layer, to which no constant was fitted.
+    is_unfitted: bool
 
 
 #: A line of the script, and a call that it makes.
@@ -28,7 +30,7 @@ _Product = tuple[str, CountedCall]
 
 
 class CaveatTracker:
-    """Collects a step's float32 matmuls, unfused attention and skipped kernels.
+    """Collects a step's work of each :data:`CaveatKind`.
 
     Unfused attention is recognized by a softmax over the result of a batched matmul. From then on, any tensor of that
     shape is taken to hold scores or their gradient.
@@ -36,7 +38,7 @@ class CaveatTracker:
 
     def __init__(self) -> None:
         self._products = Counter[tuple[CaveatKind, _Product]]()
-        self._skipped_bytes = Counter[tuple[CaveatKind, str]]()
+        self._bytes = Counter[tuple[CaveatKind, str]]()
         #: The latest operator, if it may be the first to compute scores of its shape: that shape, and the call.
         self._candidate: tuple[tuple[int, ...] | None, _Product] | None = None
         self._scores: set[tuple[int, ...]] = set()
@@ -44,9 +46,11 @@ class CaveatTracker:
     def add_product(self, call: CountedCall, batched: Sequence[Tensor]) -> None:
         """Take in an operator with FLOPs. ``batched`` has the operands and then the result of a batched matmul."""
         self._candidate = None
-        if not batched and call.format != "float32":
+        if not (batched or call.format == "float32" or call.is_unfitted):
             return
         product = (find_script_line(), call)
+        if call.is_unfitted:
+            self._products["unfitted", product] += 1
         if batched and any(map(self.holds_scores, batched)):
             self._products["unfused_attention", product] += 1
             return
@@ -68,8 +72,13 @@ class CaveatTracker:
             self._products["unfused_attention", product] += 1
 
     def add_skipped(self, kind: CaveatKind, memory_bytes: int) -> None:
-        """Take in a kernel that did not run."""
-        self._skipped_bytes[kind, find_script_line()] += memory_bytes
+        """Take in a kernel that did not run, or that runs on the host."""
+        self._bytes[kind, find_script_line()] += memory_bytes
+
+    def add_traffic(self, result: Tensor, memory_bytes: int) -> None:
+        """Take in an operator without FLOPs."""
+        if self.holds_scores(result):
+            self._bytes["unfused_attention", ""] += memory_bytes
 
     def holds_scores(self, x: Tensor) -> bool:
         """Return whether ``x`` has the shape of unfused attention's scores."""
@@ -78,15 +87,14 @@ class CaveatTracker:
     def take(self) -> tuple[Caveat, ...]:
         """Return the work since the last call."""
         caveats = [
-            Caveat(kind, line, ComputeOp(0.0, size, work="elementwise"))
-            for (kind, line), size in self._skipped_bytes.items()
+            Caveat(kind, line, ComputeOp(0.0, size, work="elementwise")) for (kind, line), size in self._bytes.items()
         ]
         for (kind, (line, call)), count in (+self._products).items():
             # A faster kernel would take as long to launch.
-            operators = call.operators.scale(count)._replace(calls=0.0, compiled_calls=0.0)
+            operators = call.operators.scale(count)._replace(calls=0.0, compiled_calls=0.0, eager_calls=0.0)
             caveats.append(Caveat(kind, line, ComputeOp(count * call.flops, format=call.format, operators=operators)))
         self._products.clear()
-        self._skipped_bytes.clear()
+        self._bytes.clear()
         return tuple(caveats)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -57,8 +58,10 @@ class Communicator:
         root: int = 0,
         reduction: str = "",
         parts: tuple[Sequence[int], Sequence[int]] | None = None,
-    ) -> Transfer:
-        """Issue a collective.
+    ) -> list[Transfer]:
+        """Issue a collective, and return the transfer to wait for.
+
+        One from another thread has no reproducible place in a step. It ends before this returns, and is not recorded.
 
         Args:
             inputs, outputs: The tensors that this rank sends and fills, in order. Either may be empty.
@@ -66,10 +69,14 @@ class Communicator:
             parts: The number of elements in each part of the input and of the output, if not those of the tensors.
         """
         context = self._context
+        is_background = context.hub.is_other_thread
+        if not is_background:
+            context.hub.check_caller()
+            context.recorder.flush()
         dtype = self._check_call(op, (*inputs, *outputs), root)
-        context.recorder.flush()
-        inputs, outputs = _unwrap(inputs), _unwrap(outputs)
-        with context.meter.pause():
+        inputs = _unwrap(inputs)
+        outputs = _unwrap(outputs)
+        with nullcontext() if is_background else context.meter.pause():
             sizes = parts or ([x.numel() for x in inputs], [x.numel() for x in outputs])
             if reduction:
                 check_reduction(reduction, dtype)
@@ -78,15 +85,20 @@ class Communicator:
                 check_count(op, "output elements for this rank's own part", kept, sent)
             site = find_call_site(context.meter.purpose)
             call = self._build_call(op, dtype, sizes, root, reduction, site)
-            call = self._select_codec(call._replace(placeholder=self._find_placeholder(inputs, outputs)), dtype)
-            transfer = Transfer(context, context.hub.post(call, inputs), outputs)
+            call = call._replace(placeholder=self._find_placeholder(inputs, outputs))
+            if is_background:
+                context.hub.run_in_background(call, inputs, outputs)
+                return []
+            transfer = Transfer(context, context.hub.post(self._select_codec(call, dtype), inputs), outputs)
             if len(self._members) > 1:
                 self._record(transfer, site, dtype)
+                context.has_reduced |= site.purpose == "grad_reduce"
         self._last = transfer
-        return transfer
+        return [transfer]
 
     def start_send(self, x: Tensor, peer: int, tag: int) -> Transfer:
         """Send a tensor to a group rank."""
+        self._context.hub.check_caller()
         dtype = self._check_call("send", [x], peer)
         context, (x,) = self._context, _unwrap([x])
         site, after = self._begin_message()
@@ -106,6 +118,7 @@ class Communicator:
 
     def start_receive(self, x: Tensor, peer: int | None, tag: int) -> Transfer:
         """Receive into a tensor from a group rank, or from any if ``peer`` is None."""
+        self._context.hub.check_caller()
         dtype = self._check_call("receive", [x], peer or 0)
         context, (x,) = self._context, _unwrap([x])
         site, after = self._begin_message()
@@ -125,7 +138,6 @@ class Communicator:
 
     def _check_call(self, op: str, tensors: Sequence[Tensor], peer: int) -> torch.dtype:
         """Check what all calls have in common, and return the dtype of the tensors."""
-        self._context.hub.check_caller()
         check_rank(op, peer, len(self._members))
         if any(x.layout != torch.strided for x in tensors):
             self._context.hub.fail(

@@ -4,14 +4,48 @@ from __future__ import annotations
 
 import functools
 import threading
+from array import array
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
 
-class CompiledRegions:
+class NodeRanges:
+    """Blocks of a thread's code, and the autograd nodes that they have created."""
+
+    def __init__(self) -> None:
+        self.is_inside = False
+        #: Autograd's sequence numbers at which blocks began and ended, in turn.
+        self._bounds = array("Q")
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a block is running, or one of its nodes."""
+        if self.is_inside:
+            return True
+        node = torch._C._current_autograd_node() if self._bounds else None
+        return node is not None and bisect_right(self._bounds, node._sequence_nr()) % 2 == 1
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Add the ``with`` block, unless it is within another."""
+        if self.is_inside:
+            yield
+            return
+        first = torch._C._autograd._get_sequence_nr()
+        self.is_inside = True
+        try:
+            yield
+        finally:
+            self.is_inside = False
+            if (end := torch._C._autograd._get_sequence_nr()) > first:
+                self._bounds.extend((first, end))
+
+
+class CompiledRegions(NodeRanges):
     """Follows the calls of compiled modules and functions, and their backward passes.
 
     Attributes:
@@ -20,19 +54,9 @@ class CompiledRegions:
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.used = False
         self.on_exit: Callable[[Any], None] = lambda results: None
-        self._is_inside = False
-        #: Autograd's sequence numbers at which regions began and ended, in turn.
-        self._bounds: list[int] = []
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the running operator would be compiled."""
-        if self._is_inside:
-            return True
-        node = torch._C._current_autograd_node() if self._bounds else None
-        return node is not None and bisect_right(self._bounds, node._sequence_nr()) % 2 == 1
 
     def install(self) -> None:
         """Wrap ``torch.compile``, which also serves ``Module.compile`` and the decorator with options."""
@@ -58,18 +82,11 @@ class CompiledRegions:
 
         @functools.wraps(compiled)
         def run(*args: Any, **kwargs: Any) -> Any:
-            if self._is_inside or threading.current_thread() is not threading.main_thread():
+            if self.is_inside or threading.current_thread() is not threading.main_thread():
                 return compiled(*args, **kwargs)
-            self._cross_bound(True)
-            try:
+            with self.record():
                 results = compiled(*args, **kwargs)
-            finally:
-                self._cross_bound(False)
             self.on_exit(results)
             return results
 
         return run
-
-    def _cross_bound(self, enters: bool) -> None:
-        self._is_inside = enters
-        self._bounds.append(torch._C._autograd._get_sequence_nr())

@@ -1,4 +1,4 @@
-"""Measurement of a rank's computation, by counting FLOPs or by timing its thread."""
+"""Measurement of a rank's computation, by counting FLOPs and bytes or by timing its thread."""
 
 from __future__ import annotations
 
@@ -11,13 +11,20 @@ from dataclasses import replace
 import torch
 
 from simdist.communication.descriptors import ComputeOp
-from simdist.compute_types import add_operators
+from simdist.compute_types import MatmulDtype, PassOperators, add_operators
 from simdist.launcher.protocol import Caveat
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.operator_counter import OperatorCounter
+from simdist.launcher.rank.traffic_counter import Traffic
+from simdist.timing.compute.operator_model import get_item_bytes
+from simdist.timing.compute.roofline import PASSES
 
-#: Optimizers whose updates are elementwise, and so have no FLOPs to count. A subclass may do more.
+#: Optimizers whose updates are a few elementwise kernels over all parameters on a GPU. A subclass may do more.
 _ELEMENTWISE_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
+
+
+#: The purpose of work that belongs to no pass, optimizer or hook, such as clipping or a script's own compression.
+_OUTSIDE_PASSES = "script"
 
 
 class ComputeMeter(ABC):
@@ -49,9 +56,9 @@ class ComputeMeter(ABC):
     def pause(self) -> Iterator[None]:
         """Leave out what happens within the block, which is simdist's own work."""
 
-    @abstractmethod
-    def add_update(self, memory_bytes: float) -> None:
-        """Add the elementwise part of an optimizer step, which reads and writes ``memory_bytes``."""
+    def describe_sum(self, size: int) -> list[ComputeOp]:
+        """Return what autograd's sum of two gradients would cost at this point, given its bytes."""
+        return []
 
     def watch_update(self, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
         """Return the context in which to run an optimizer's step, apart from its closure."""
@@ -97,57 +104,78 @@ class ThreadTimeMeter(ComputeMeter):
             if was_running:
                 self._since = time.thread_time()
 
-    def add_update(self, memory_bytes: float) -> None:
-        """Do nothing, because the measured time includes it."""
-
 
 class FlopMeter(ComputeMeter):
-    """Counts the FLOPs of the main thread's operators."""
+    """Counts the FLOPs and the memory traffic of the main thread's operators."""
 
     def __init__(self, regions: CompiledRegions) -> None:
+        self._regions = regions
         self._counter = OperatorCounter(regions)
-        self._update_bytes = 0.0
+        self._has_updated = False
 
     def start(self, on_read: Callable[[], None]) -> None:
         self._counter.start(on_read)
 
     def take(self) -> list[ComputeOp]:
-        counts, purpose, method = self._counter.flops, self.recorded_purpose, self.method
-        skipped = self._counter.skipped_bytes
-        if not (counts or skipped or self._update_bytes):
-            return []
-        ops = []
-        for (factorizes, dtype), flops in counts.items():
-            work = "training" if purpose in ("forward", "backward") else "factorisation" if factorizes else "products"
-            op = ComputeOp(flops, 0.0, purpose, "", purpose, work, dtype, method=method)
-            if work == "training":
-                calls = self._counter.calls[factorizes, dtype]
-                op = replace(op, operators=add_operators(call.scale(count) for call, count in calls.items()))
-            ops.append(op)
-        if self._update_bytes:
-            ops.append(ComputeOp(0.0, self._update_bytes, purpose, "", "update", "elementwise", "", 1, method))
-        if skipped:
-            ops.append(ComputeOp(0.0, sum(skipped), purpose, "", "skipped", "elementwise", "", len(skipped), method))
+        counter = self._counter
+        ops = [self._describe_products(factorizes, dtype) for factorizes, dtype in counter.flops]
+        ops += self._describe_traffic(counter.traffic.take())
+        if skipped := counter.skipped_bytes:
+            purpose = self.recorded_purpose
+            ops.append(
+                ComputeOp(0.0, sum(skipped), purpose, "", "skipped", "elementwise", "", len(skipped), self.method)
+            )
         skipped.clear()
-        counts.clear()
-        self._counter.calls.clear()
-        self._update_bytes = 0.0
+        counter.flops.clear()
+        counter.calls.clear()
+        self._has_updated = counter.is_updating
         return ops
+
+    def _describe_products(self, factorizes: bool, dtype: MatmulDtype) -> ComputeOp:
+        purpose = self.recorded_purpose
+        calls = self._counter.calls[factorizes, dtype]
+        operators = add_operators(call.scale(count) for call, count in calls.items())
+        op = ComputeOp(
+            self._counter.flops[factorizes, dtype], 0.0, purpose, "", purpose, format=dtype, method=self.method
+        )
+        if purpose in PASSES:
+            return replace(op, operators=operators)
+        assert operators is not None
+        size = operators.operands * get_item_bytes(dtype)
+        return replace(op, work="factorisation" if factorizes else "products", memory_bytes=size, kernels=calls.total())
+
+    def _describe_traffic(self, traffic: Traffic) -> Iterator[ComputeOp]:
+        """Yield the operations without FLOPs, in the order of their ``what``."""
+        purpose = self.recorded_purpose
+        size = traffic.other_bytes
+        if traffic.copied_bytes:
+            yield ComputeOp(0.0, traffic.copied_bytes, _OUTSIDE_PASSES, "", "copy", "host_copy")
+        if purpose not in PASSES:
+            size += traffic.pass_bytes
+        elif traffic.pass_bytes:
+            yield describe_pass_traffic(purpose, traffic.pass_bytes)
+        if size:
+            kernels = 1 if self._has_updated else traffic.kernels
+            purpose = _OUTSIDE_PASSES if purpose in PASSES else purpose
+            yield ComputeOp(0.0, size, purpose, "", "elementwise", "elementwise", "", kernels, self.method)
 
     @contextmanager
     def pause(self) -> Iterator[None]:
         with torch._C._DisableTorchDispatch(), self._counter.pause():
             yield
 
-    def add_update(self, memory_bytes: float) -> None:
-        self._update_bytes += memory_bytes
+    def describe_sum(self, size: int) -> list[ComputeOp]:
+        return [] if self._regions.is_active else [describe_pass_traffic("backward", size)]
 
-    def watch_update(self, optimizer: torch.optim.Optimizer) -> AbstractContextManager[object]:
-        """Stop counting during an elementwise update, whose reads of its step counters would not wait for a GPU."""
+    @contextmanager
+    def watch_update(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+        """Count an elementwise update as on a GPU, where it has few kernels and its counters need no waits."""
         has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-        if type(optimizer) not in _ELEMENTWISE_OPTIMIZERS or has_hooks:
-            return nullcontext()
-        return self._counter.pause()
+        self._has_updated = self._counter.is_updating = type(optimizer) in _ELEMENTWISE_OPTIMIZERS and not has_hooks
+        try:
+            yield
+        finally:
+            self._counter.is_updating = False
 
     def take_caveats(self) -> tuple[Caveat, ...]:
         return self._counter.caveats.take()
@@ -159,3 +187,8 @@ class FlopMeter(ComputeMeter):
         if names := ", ".join(sorted(self._counter.skipped)):
             notes.append(f"skipped GPU kernels, which take the time to read or write each operand once: {names}")
         return notes
+
+
+def describe_pass_traffic(purpose: str, size: int) -> ComputeOp:
+    """Return the operation for ``size`` bytes of a pass's operators that have no FLOPs."""
+    return ComputeOp(0.0, 0.0, purpose, "", "eager", operators=PassOperators(eager_bytes=float(size)))

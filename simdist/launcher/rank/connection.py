@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import os
 import pickle
@@ -15,7 +16,8 @@ from torch import Tensor
 
 from simdist.errors import ProgramError
 from simdist.launcher.arena import Arena
-from simdist.launcher.protocol import Call, Failure, NoData, Reply, Wait
+from simdist.launcher.collectives import describe_call
+from simdist.launcher.protocol import BackgroundReply, Call, Failure, NoData, Reply, Wait
 from simdist.launcher.rank.call_sites import find_call_site
 from simdist.launcher.shapes.placeholders import fills_storage, get_value, set_value
 
@@ -32,6 +34,13 @@ class HubConnection:
         self._arena = arena
         #: The number of collectives and messages so far.
         self.posted = 0
+        #: The input bytes of the collectives of other threads.
+        self.background_bytes = 0
+        self._background_numbers = itertools.count(-1, -1)
+        #: The replies that one thread has received for another, by the call's number or None for the main thread.
+        self._replies: dict[int | None, Any] = {}
+        self._arrival = threading.Condition()
+        self._is_receiving = False
         self._pid, self._thread = os.getpid(), threading.get_ident()
         # Other threads and forked processes report their failures on the same connection.
         self._sending = multiprocessing.get_context("fork").RLock()
@@ -41,6 +50,11 @@ class HubConnection:
         """Whether the caller is the main thread of the rank's own process."""
         return threading.get_ident() == self._thread and os.getpid() == self._pid
 
+    @property
+    def is_other_thread(self) -> bool:
+        """Whether the caller is any other thread of that process."""
+        return threading.get_ident() != self._thread and os.getpid() == self._pid
+
     def check_caller(self, action: str = "communicated") -> None:
         """Fail the run unless the caller is the main thread, relative to which no other has a reproducible order."""
         if os.getpid() != self._pid:
@@ -48,8 +62,7 @@ class HubConnection:
         if threading.get_ident() != self._thread:
             self.fail(
                 f"{action} in a second thread",
-                "that only in the main thread. Overlap communication with async_op=True, and replace "
-                "torch.distributed.checkpoint.async_save by save",
+                "only collectives there, and messages, the store and the handles of the main thread in that thread",
             )
 
     def fail(self, action: str, expected: str) -> NoReturn:
@@ -79,35 +92,76 @@ class HubConnection:
         """Send a message and block until the hub replies."""
         self.check_caller()
         self._write(message)
-        return self._connection.recv()
+        return self._receive(None)
+
+    def _receive(self, number: int | None) -> Any:
+        """Return the next reply to the main thread, or that to a background call. One thread reads for all."""
+        while True:
+            with self._arrival:
+                self._arrival.wait_for(lambda: number in self._replies or not self._is_receiving)
+                if number in self._replies:
+                    return self._replies.pop(number)
+                self._is_receiving = True
+            arrived = {}
+            try:
+                reply = self._connection.recv()
+                arrived = {reply.number: reply.reply} if isinstance(reply, BackgroundReply) else {None: reply}
+            finally:
+                with self._arrival:
+                    self._replies.update(arrived)
+                    self._is_receiving = False
+                    self._arrival.notify_all()
 
     def post(self, call: Call, inputs: Sequence[Tensor]) -> Call:
         """Copy ``inputs`` to the arena and send ``call``; return it with its number and offset."""
-        dtype = getattr(torch, call.dtype)
-        offset = self._arena.allocate(max(sum(call.inputs), sum(call.outputs)) * dtype.itemsize)
-        call = call._replace(number=self.posted, offset=offset)
+        call = self._store_inputs(call._replace(number=self.posted), inputs)
         self.posted += 1
-        for x in inputs if call.placeholder is None else ():
-            self._arena.view(offset, x.numel(), dtype).view(x.shape).copy_(x.data)
-            offset += x.numel() * dtype.itemsize
         self.send(call)
         return call
 
     def fetch(self, call: Call, outputs: Sequence[Tensor], timeout: float | None = None) -> int | Reply:
         """Block until ``call`` has finished, fill ``outputs``, and return the reply to the :class:`Wait`."""
-        reply: int | Reply | NoData = self.ask(Wait(call.number, timeout))
+        return self._fill_outputs(call, outputs, self.ask(Wait(call.number, timeout)))
+
+    def run_in_background(self, call: Call, inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
+        """Run a collective of another thread to its end.
+
+        Raises:
+            RuntimeError: If a member of the group has exited.
+        """
+        call = self._store_inputs(call._replace(number=next(self._background_numbers), is_background=True), inputs)
+        self._write(call)
+        if self._fill_outputs(call, outputs, self._receive(call.number)) is Reply.STOP:
+            raise RuntimeError(f"{describe_call(call)} cannot end, because another rank has exited")
+        with self._arrival:
+            self.background_bytes += sum(x.nbytes for x in inputs) * (len(call.members) > 1)
+
+    def _store_inputs(self, call: Call, inputs: Sequence[Tensor]) -> Call:
+        dtype = getattr(torch, call.dtype)
+        with self._arrival:
+            offset = self._arena.allocate(max(sum(call.inputs), sum(call.outputs)) * dtype.itemsize)
+        call = call._replace(offset=offset)
+        for x in inputs if call.placeholder is None else ():
+            self._arena.view(offset, x.numel(), dtype).view(x.shape).copy_(x.data)
+            offset += x.numel() * dtype.itemsize
+        return call
+
+    def _fill_outputs(self, call: Call, outputs: Sequence[Tensor], reply: int | Reply | NoData) -> int | Reply:
         if isinstance(reply, NoData):
             for x in outputs:
                 set_value(x, reply.value)
-            reply, outputs = reply.reply, ()
+            outputs = ()
+            reply = reply.reply
         elif reply in (Reply.TIMEOUT, Reply.STOP):
             return reply
-        dtype, offset = getattr(torch, call.dtype), call.offset
+        dtype = getattr(torch, call.dtype)
+        offset = call.offset
         for x in outputs:
             if get_value(x) is not None and fills_storage(x):
                 set_value(x, None)
             # Like a real backend, do not count as an in-place change for autograd.
             x.data.copy_(self._arena.view(offset, x.numel(), dtype).view(x.shape))
             offset += x.numel() * dtype.itemsize
-        self._arena.free(call.offset)
+        with self._arrival:
+            self._arena.free(call.offset)
         return reply

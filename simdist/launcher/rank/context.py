@@ -25,6 +25,9 @@ class RankContext:
         drains: For each of those groups, the function that waits for its collectives.
         notes: Remarks on the script's calls, each once and in order.
         uses_cuda: Whether the script has named a CUDA device or NCCL, so that its tensors have places.
+        cpu_functions: The script's functions that were told that a GPU tensor is on the CPU.
+        wrappers: The names of the data-parallel wrappers that the script has applied.
+        has_reduced: Whether this rank has reduced a gradient with others.
     """
 
     spec: ScriptSpec
@@ -41,6 +44,9 @@ class RankContext:
     drains: list[Callable[[], None]] = field(default_factory=list)
     notes: dict[str, None] = field(default_factory=dict)
     uses_cuda: bool = False
+    cpu_functions: set[str] = field(default_factory=set)
+    wrappers: set[str] = field(default_factory=set)
+    has_reduced: bool = False
 
     def synchronize(self, device: object = None) -> None:
         """Finish all work of the device, including collectives that the script has not waited for."""

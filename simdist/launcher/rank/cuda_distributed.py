@@ -17,13 +17,14 @@ from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.fsdp._flat_param import FlatParamHandle
 from torch.distributed.fsdp._fully_shard import _fsdp_init, _fsdp_state
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_any_only, tree_map_only
 
 from simdist.launcher.placement import Place, get_place
-from simdist.launcher.rank.cuda_device import GPU_DEVICE, GPU_TYPE, CudaDevice, is_cuda
+from simdist.launcher.rank.cuda_device import GPU_DEVICE, GPU_TYPE, HOST_DEVICE, CudaDevice, is_cuda
 from simdist.launcher.rank.cuda_moves import move_to
 from simdist.launcher.rank.cuda_patches import choose_by_caller, is_script_frame, replace_imported, rewrite_arguments
 
@@ -31,9 +32,11 @@ from simdist.launcher.rank.cuda_patches import choose_by_caller, is_script_frame
 def redirect_distributed(device: CudaDevice, available: bool) -> None:
     """Make ``torch.distributed`` accept NCCL and CUDA devices, and move tensors where it would on a GPU."""
     _redirect_groups(device, available)
+    _report_node_size(device)
     _redirect_meshes(device)
     _redirect_ddp(device)
     _redirect_fsdp1(device)
+    _redirect_fsdp1_offloading(device)
     _redirect_fsdp2()
 
 
@@ -52,6 +55,22 @@ def _redirect_groups(device: CudaDevice, available: bool) -> None:
     if not hasattr(dist, "ProcessGroupNCCL"):  # its options tune NCCL's kernels
         options = {"Options": lambda *args, **kwargs: SimpleNamespace(config=SimpleNamespace(), **kwargs)}
         vars(dist)["ProcessGroupNCCL"] = type("ProcessGroupNCCL", (), options)
+
+
+def _report_node_size(device: CudaDevice) -> None:
+    """Give the GPUs of a node to the code that forms groups by them, such as FSDP1's hybrid strategies.
+
+    Most of it asks the module of its device type, which it takes to be ``torch.cpu``.
+    """
+
+    def choose_size(arguments: dict[str, Any]) -> None:
+        if arguments["group_size"] is None:
+            arguments["group_size"] = device.count
+
+    rewrite_arguments(c10d, "new_subgroups", choose_size)
+    vars(dist).update(new_subgroups=c10d.new_subgroups)
+    count = choose_by_caller(torch.cpu.device_count, lambda: device.count)
+    device.on_first_use.append(lambda: vars(torch.cpu).update(device_count=count))
 
 
 def _redirect_meshes(device: CudaDevice) -> None:
@@ -139,6 +158,27 @@ def _redirect_fsdp1(device: CudaDevice) -> None:
     get_current = choose_by_caller(torch.cpu.current_device, lambda: GPU_TYPE)
     device.on_first_use.append(lambda: vars(torch.cpu).update(current_device=get_current))
     setattr(FullyShardedDataParallel, forward.__name__, forward_on_gpu)
+
+
+def _redirect_fsdp1_offloading(device: CudaDevice) -> None:
+    handles: Any = FlatParamHandle
+    shard = handles.shard
+    prepare = handles.pre_unshard
+
+    def shard_to_host(handle: Any) -> None:
+        shard(handle)
+        if handle._offload_params and device.used:
+            handle.flat_param_to(HOST_DEVICE, non_blocking=True)
+
+    def prepare_on_gpu(handle: Any) -> bool:
+        has_changed: bool = prepare(handle)
+        if handle._offload_params and device.used and not get_place(handle.flat_param).is_gpu:
+            handle.flat_param_to(GPU_DEVICE, non_blocking=True)
+            return True
+        return has_changed
+
+    handles.shard = shard_to_host
+    handles.pre_unshard = prepare_on_gpu
 
 
 def _redirect_fsdp2() -> None:

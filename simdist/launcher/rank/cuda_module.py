@@ -4,26 +4,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 import torch
 
 from simdist.errors import ProgramError
-from simdist.launcher.nvidia_smi import provide_nvidia_smi
-from simdist.launcher.protocol import DeviceMemory, ScriptSpec
+from simdist.launcher.protocol import DeviceMemory
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_device import CudaDevice
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState
-from simdist.launcher.rank.cuda_patches import choose_by_caller
+from simdist.launcher.rank.cuda_identity import build_queries, describe_device, report_libraries
 from simdist.launcher.shapes.memory import MemoryMeter
 
-#: The version that scripts and torch's loggers are told. Scripts compare it with 2.10 before they use bfloat16.
-_NCCL_VERSION = (2, 28, 0)
 #: Functions that manage the caching allocator, the driver or a profiler, and have no effect on results.
 _HOUSEKEEPING = (
-    *("empty_cache", "empty_host_cache", "ipc_collect", "set_per_process_memory_fraction", "set_sync_debug_mode"),
+    *("empty_cache", "empty_host_cache", "ipc_collect", "caching_allocator_enable", "_dump_snapshot"),
+    *("reset_accumulated_host_memory_stats", "reset_peak_host_memory_stats"),
     *("reset_accumulated_memory_stats", "_record_memory_history", "_set_allocator_settings"),
 )
 
@@ -34,10 +31,11 @@ def replace_cuda_module(
     """Replace each function in all the modules of ``torch.cuda`` and ``torch.accelerator`` that have it."""
     default_stream = streams.get_current_stream()
     gpu = describe_device(context.spec)
-    if context.spec.cuda_available:
-        provide_nvidia_smi(gpu.name, device.count, gpu.total_memory, f"{gpu.major}.{gpu.minor}")
+    report_libraries(device, gpu, context.spec.cuda_available)
     functions = {
-        **_build_queries(device, gpu, context.spec.cuda_available),
+        **build_queries(device, gpu, context.spec.cuda_available),
+        **_build_selectors(device),
+        **_build_settings(),
         **_build_random_functions(sharded),
         **build_memory_functions(memory, gpu.total_memory),
         **dict.fromkeys(_HOUSEKEEPING, _ignore),
@@ -55,32 +53,31 @@ def replace_cuda_module(
     for graph in (cuda.CUDAGraph, cuda.graph, getattr(accelerator, "Graph", cuda.CUDAGraph)):
         graph.__new__ = _reject_graph  # type: ignore[method-assign]  # they remain classes, for annotations
     vars(cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop", "range_start", "range_end", "mark"), _ignore))
-    vars(cuda.nccl).update(version=lambda: _NCCL_VERSION)
     vars(cuda.profiler).update(start=_ignore, stop=_ignore)
     # With a CUDA build of torch, this would choose the GPU for default meshes and barriers.
     torch._C._get_accelerator = lambda check=False: torch.device("cpu")
 
 
-def _build_queries(state: CudaDevice, properties: DeviceProperties, available: bool) -> dict[str, Any]:
-    """Return the functions that describe and select devices. They tell torch's own code that there is no GPU."""
-    accelerator = torch.device("cuda") if available else None
+def _build_selectors(state: CudaDevice) -> dict[str, Any]:
+    """Return the functions that select devices."""
     return {
-        "is_available": choose_by_caller(lambda: available, lambda: False),
-        "is_initialized": choose_by_caller(lambda: state.used, lambda: False),
-        "device_count": choose_by_caller(lambda: state.count * available, lambda: 0),
-        "current_accelerator": choose_by_caller(lambda check_available=False: accelerator, _ignore),
         "init": state.use,
         **dict.fromkeys(("set_device", "set_device_index", "set_device_idx"), state.select),
         **dict.fromkeys(("current_device", "current_device_index", "current_device_idx"), lambda: state.index),
         **dict.fromkeys(("device", "device_index"), _as_class(state.selecting)),
         "device_of": _as_class(lambda x: state.selecting(None)),
-        "get_device_properties": lambda device=None: properties,
-        "get_device_name": lambda device=None: properties.name,
-        "get_device_capability": lambda device=None: (properties.major, properties.minor),
-        "is_bf16_supported": lambda including_emulation=True: (
-            available and (including_emulation or properties.major >= 8)
-        ),
-        "is_tf32_supported": lambda: available and properties.major >= 8,
+    }
+
+
+def _build_settings() -> dict[str, Any]:
+    """Return the functions for settings that have no effect, but that a script may read back."""
+    settings: dict[str, Any] = {"mode": 0, "fraction": 1.0}
+    modes = {"default": 0, "warn": 1, "error": 2}
+    return {
+        "get_sync_debug_mode": lambda: settings["mode"],
+        "set_sync_debug_mode": lambda debug_mode: settings.update(mode=modes.get(debug_mode, debug_mode)),
+        "get_per_process_memory_fraction": lambda device=None: settings["fraction"],
+        "set_per_process_memory_fraction": lambda fraction, device=None: settings.update(fraction=fraction),
     }
 
 
@@ -124,43 +121,6 @@ def _reject_device_access() -> NoReturn:
     raise ProgramError("this call needs a real CUDA device")
 
 
-@dataclass(frozen=True)
-class DeviceProperties:
-    """The result of ``torch.cuda.get_device_properties``. The defaults are an A100's."""
-
-    name: str
-    major: int = 8
-    minor: int = 0
-    multi_processor_count: int = 108
-    max_threads_per_multi_processor: int = 2048
-    warp_size: int = 32
-    total_memory: int = 80 * 2**30
-
-
-#: By preset. The names are the driver's, by which scripts look up peak FLOP/s.
-GPU_PROPERTIES = {
-    "b200": DeviceProperties("NVIDIA B200", 10, 0, 148),
-    "h200": DeviceProperties("NVIDIA H200", 9, 0, 132),
-    "h100": DeviceProperties("NVIDIA H100 80GB HBM3", 9, 0, 132),
-    "a100": DeviceProperties("NVIDIA A100-SXM4-80GB"),
-    "mi300x": DeviceProperties("AMD Instinct MI300X", 9, 4, 304, warp_size=64),
-    "l40s": DeviceProperties("NVIDIA L40S", 8, 9, 142, 1536),
-    "a40": DeviceProperties("NVIDIA A40", 8, 6, 84, 1536),
-    "rtx4090": DeviceProperties("NVIDIA GeForce RTX 4090", 8, 9, 128, 1536),
-    "l4": DeviceProperties("NVIDIA L4", 8, 9, 58, 1536),
-    "a6000": DeviceProperties("NVIDIA RTX A6000", 8, 6, 84, 1536),
-    "rtx5090": DeviceProperties("NVIDIA GeForce RTX 5090", 12, 0, 170, 1536),
-    "rtx3090": DeviceProperties("NVIDIA GeForce RTX 3090", 8, 6, 82, 1536),
-    "v100": DeviceProperties("Tesla V100-SXM2-32GB", 7, 0, 80),
-}
-
-
-def describe_device(spec: ScriptSpec) -> DeviceProperties:
-    """Return the properties of the launch's device, with the memory with which its peak is compared."""
-    properties = GPU_PROPERTIES.get(spec.device, DeviceProperties(f"simdist {spec.device}"))
-    return replace(properties, total_memory=int(spec.device_bytes or properties.total_memory))
-
-
 def build_memory_functions(meter: MemoryMeter, total: int) -> dict[str, Any]:
     """Return the memory statistics of ``torch.cuda`` by name, for a device with ``total`` bytes."""
 
@@ -171,6 +131,13 @@ def build_memory_functions(meter: MemoryMeter, total: int) -> dict[str, Any]:
             for name in ("allocated", "active", "requested"):
                 statistics[f"{name}_bytes.all.{moment}"] = memory.in_use
         return statistics
+
+    def nest_statistics(*args: Any, **kwargs: Any) -> dict[str, Any]:
+        nested: dict[str, Any] = {}
+        for key, size in collect_statistics().items():
+            name, pool, moment = key.split(".")
+            nested.setdefault(name, {pool: {}})[pool][moment] = size
+        return nested
 
     def get_free_and_total(*args: Any, **kwargs: Any) -> tuple[int, int]:
         return max(total - meter.current.reserved, 0), total
@@ -183,8 +150,11 @@ def build_memory_functions(meter: MemoryMeter, total: int) -> dict[str, Any]:
         "max_memory_reserved": lambda *args, **kwargs: meter.script_peak.reserved,
         **dict.fromkeys(resets, lambda *args, **kwargs: meter.reset_script_peak()),
         **dict.fromkeys(("mem_get_info", "get_memory_info"), get_free_and_total),
+        "device_memory_used": lambda *args, **kwargs: meter.current.reserved,
         "memory_stats": collect_statistics,
-        "memory_summary": lambda *args, **kwargs: _summarize(meter.current),
+        "memory_stats_as_nested_dict": nest_statistics,
+        "memory_snapshot": lambda *args, **kwargs: [],
+        **dict.fromkeys(("memory_summary", "list_gpu_processes"), lambda *args, **kwargs: _summarize(meter.current)),
     }
 
 

@@ -26,9 +26,10 @@ from simdist.launcher.rank.cuda_dtensor import ShardedRandomState, emulate_cuda_
 from simdist.launcher.rank.cuda_module import replace_cuda_module
 from simdist.launcher.rank.cuda_moves import redirect_moves
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, make_class_proxy, rewrite_arguments
-from simdist.launcher.rank.cuda_queries import KERNEL_PACKAGES, report_places
+from simdist.launcher.rank.cuda_queries import report_places
 from simdist.launcher.rank.cuda_storages import redirect_storages
 from simdist.launcher.rank.cuda_tensors import redirect_factories
+from simdist.launcher.rank.kernel_callers import KERNEL_PACKAGES
 from simdist.launcher.rank.placement_mode import follow_operators
 from simdist.launcher.shapes.memory import MemoryMeter
 
@@ -60,9 +61,9 @@ def install_cuda_shim(context: RankContext, notes: list[str], memory: MemoryMete
         provide_mixed_matmuls,
         _rename_checkpointed_attention,
     ]
-    device.on_first_use += [lambda: report_places(device, context.spec.cuda_available, context.spec.shapes_only)]
+    device.on_first_use += [lambda: report_places(context, device)]
     replace_cuda_module(context, device, sharded, memory)
-    follow_operators(device, memory, context.spec.shapes_only)
+    follow_operators(context, device, memory)
     redirect_factories(device)
     redirect_moves(device)
     redirect_storages(device)

@@ -20,11 +20,13 @@ import numpy as np
 import torch
 
 from simdist.engines.engine import peak_rss_bytes
+from simdist.errors import join_first
 from simdist.launcher import metrics
 from simdist.launcher.arena import Arena
 from simdist.launcher.kernels.attention import fuse_scaled_dot_product
 from simdist.launcher.kernels.flash_packages import provide_flash_attention
 from simdist.launcher.kernels.fused_adam import provide_fused_adam
+from simdist.launcher.kernels.fused_layers import fuse_layers
 from simdist.launcher.kernels.importer import StandInFinder
 from simdist.launcher.lobby import JoinRequest, send_request
 from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec, ShapeReport
@@ -45,6 +47,8 @@ from simdist.machine.allocator import raise_allocator_thresholds
 
 #: Imported before torch is patched, and before the fork so that ranks share them. Every optimizer imports the compiler.
 PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor")
+#: The most functions that a note names.
+_MAX_FUNCTIONS = 12
 
 
 def run_rank(spec: ScriptSpec, rank: int, connection: Connection, arena: Arena, lobby: socket.socket) -> int:
@@ -107,6 +111,7 @@ class RankProcess:
         regions.install()
         install_cuda_shim(context, self._notes, memory, regions)
         fuse_scaled_dot_product(context)
+        fuse_layers()
         finder = StandInFinder()
         if context.spec.cuda_available:
             sys.meta_path.insert(0, finder)
@@ -170,7 +175,15 @@ class RankProcess:
         if error is None or steps.has_updated:
             steps.end_step()
         notes = (*self._notes, *context.notes, *context.meter.list_notes(), *steps.list_notes())
-        context.hub.send(Exit(error, notes, peak_rss_bytes(), self._report_shapes()))
+        if functions := join_first(sorted(context.cpu_functions), _MAX_FUNCTIONS):
+            notes = (
+                *notes,
+                f"these functions lead to GPU kernels, so they were shown the CPU as the device: {functions}",
+            )
+        idle = frozenset(() if context.has_reduced else context.wrappers)
+        context.hub.send(
+            Exit(error, notes, peak_rss_bytes(), self._report_shapes(), idle, context.hub.background_bytes)
+        )
         # Finalizers must fail rather than wait for the hub, which takes the end of the connection for the process's.
         os.dup(self._connection.fileno())
         self.disconnect()

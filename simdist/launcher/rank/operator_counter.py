@@ -1,8 +1,8 @@
-"""Counting of a script's FLOPs, in which operators without any never leave C++.
+"""Counting of a script's FLOPs and memory traffic.
 
-A dispatch mode, such as :class:`simdist.workloads.flops.FlopCounter`, calls Python for every view and addition. Here,
-only the operators that may have FLOPs get a Python kernel, under the dispatch key ``BackendSelect``. Every call passes
-that key, after autograd, autocast and tensor subclasses have reduced it to operators on local tensors.
+The operators that may have FLOPs get a Python kernel under the dispatch key ``BackendSelect``. Every call passes that
+key, after autograd, autocast and tensor subclasses have reduced it to operators on local tensors, and so do the calls
+within other kernels. The launch's dispatch mode passes all operators to :func:`count_traffic`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from simdist.compute_types import MatmulDtype, PassOperators, to_matmul_dtype
 from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.caveat_tracker import CaveatTracker, CountedCall
 from simdist.launcher.rank.compiled_regions import CompiledRegions
+from simdist.launcher.rank.traffic_counter import TrafficCounter
 from simdist.workloads.flops import tensors_in
 from simdist.workloads.flops.convolutions import CONVOLUTION_FORMULAS
 from simdist.workloads.flops.counter import FORMULAS, find_formula, zero_flops
@@ -58,7 +59,7 @@ _state = _ThreadState()
 
 
 class OperatorCounter:
-    """Sums the FLOPs of one thread.
+    """Sums the FLOPs and the traffic of one thread.
 
     Attributes:
         flops: The sums by (whether the operator is a factorization, dtype in which a GPU would run it).
@@ -66,6 +67,7 @@ class OperatorCounter:
         unknown: The names of the operators that ran without a formula.
         skipped: The names of the GPU kernels that did not run.
         skipped_bytes: The memory traffic of each of their calls.
+        is_updating: Whether one of torch's elementwise optimizers is running, whose step counters are on the host.
     """
 
     def __init__(self, regions: CompiledRegions) -> None:
@@ -76,6 +78,8 @@ class OperatorCounter:
         self.skipped: set[str] = set()
         self.skipped_bytes: list[int] = []
         self.caveats = CaveatTracker()
+        self.traffic = TrafficCounter(regions, self.caveats)
+        self.is_updating = False
 
     def start(self, on_read: Callable[[], None]) -> None:
         """Count the calling thread's operators, and call ``on_read`` when it reads a tensor's value."""
@@ -114,7 +118,7 @@ class OperatorCounter:
 
     def _apply(self, formula: Formula, op: Any, args: Any, kwargs: dict[str, Any], out: Any) -> float:
         # Autograd turns a script's item() into _READ, so one that arrives is a CPU kernel's, or has no autograd.
-        if op is _READ or (op is _ITEM and torch.is_inference_mode_enabled()):
+        if (op is _READ or (op is _ITEM and torch.is_inference_mode_enabled())) and not self.is_updating:
             self._on_read()
         if op in _SOFTMAXES:
             self.caveats.add_softmax(args[0])
@@ -130,12 +134,12 @@ class OperatorCounter:
 
     def _describe(self, op: Any, args: Any, operation: Operation, flops: float) -> CountedCall:
         operators = describe_call(op, operation, flops, computes_gradient())
-        if self._regions.is_active:
-            operators = operators.mark_compiled()
-        return CountedCall(_classify_precision(op) is None, find_format(op, args), flops, operators)
+        operators = operators.mark_compiled() if self._regions.is_active else operators.mark_eager()
+        family = _classify_precision(op)
+        return CountedCall(family is None, find_format(op, args), flops, operators, family in ("conv", "rnn"))
 
     def _add_call(self, call: CountedCall, batched: Sequence[torch.Tensor]) -> None:
-        factorizes, format, flops, operators = call
+        factorizes, format, flops, operators, _ = call
         self.flops[factorizes, format] += flops
         self.calls[factorizes, format][operators] += 1
         if not factorizes:
@@ -168,6 +172,30 @@ def count_kernel(name: str, kind: CaveatKind, memory_bytes: int) -> None:
         counter.skipped.add(name)
         counter.skipped_bytes.append(memory_bytes)
         counter.caveats.add_skipped(kind, memory_bytes)
+
+
+def count_traffic(op: Any, args: Any, kwargs: dict[str, Any], out: Any, has_places: bool) -> None:
+    """Count the memory traffic of an operator of the calling thread; see :meth:`TrafficCounter.add`."""
+    if (counter := _state.counter) is not None:
+        counter.traffic.add(op, args, kwargs, out, has_places)
+
+
+def is_traffic_counted() -> bool:
+    """Return whether the calling thread's operators count at this point."""
+    return _state.counter is not None and not _state.counter.traffic.is_hidden
+
+
+def count_fused_kernel(size: int, inputs: Sequence[torch.Tensor]) -> None:
+    """Count a kernel of the calling thread that reads and writes ``size`` bytes, in place of hidden operators."""
+    if (counter := _state.counter) is not None:
+        counter.traffic.add_kernel(size, inputs)
+
+
+@contextmanager
+def hide_traffic() -> Iterator[None]:
+    """Leave out the traffic of the calling thread's operators within the block, and of their gradient formulas."""
+    with nullcontext() if _state.counter is None else _state.counter.traffic.hide():
+        yield
 
 
 def holds_scores(x: torch.Tensor) -> bool:

@@ -26,7 +26,7 @@ from simdist.launcher.rank.work import Transfer, Work
 class RecordingGroup(dist.ProcessGroup):
     """A process group whose results come from the hub, and whose calls are recorded."""
 
-    #: Tells :mod:`simdist.optim` that calls from other threads would have no reproducible order.
+    #: Tells :mod:`simdist.optim` that calls from other threads would not be recorded.
     needs_main_thread = True
 
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
@@ -89,7 +89,7 @@ class RecordingGroup(dist.ProcessGroup):
         return work
 
     def _issue(self, op: str, inputs: Sequence[Tensor], outputs: Sequence[Tensor], **options: Any) -> Work:
-        return self._wrap([self._communicator.start_collective(op, inputs, outputs, **options)], outputs)
+        return self._wrap(self._communicator.start_collective(op, inputs, outputs, **options), outputs)
 
     def _reduce(self, op: str, inputs: Sequence[Tensor], outputs: Sequence[Tensor], opts: Any, **options: Any) -> Work:
         reduction: Any = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
@@ -128,7 +128,7 @@ class RecordingGroup(dist.ProcessGroup):
         tensors = _as_single("broadcast", tensor)
         root = _find_root(opts, root)
         inputs, outputs = (tensors, []) if root == self.rank() else ([], tensors)
-        return self._wrap([self._communicator.start_collective("broadcast", inputs, outputs, root)], tensors)
+        return self._wrap(self._communicator.start_collective("broadcast", inputs, outputs, root), tensors)
 
     def allgather(self, outputs: list[Any], inputs: Any, opts: Any = None, timeout: Any = None) -> Work:
         return self._issue("all_gather", _as_single("all_gather", inputs), self._list_parts("all_gather", outputs))
@@ -159,11 +159,11 @@ class RecordingGroup(dist.ProcessGroup):
 
     def all_gather_single_coalesced(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Work:
         works = [self.all_gather_single(*pair) for pair in zip(outputs, inputs, strict=True)]
-        return Work(self._context, [work.transfers[0] for work in works], outputs)
+        return Work(self._context, [transfer for work in works for transfer in work.transfers], outputs)
 
     def reduce_scatter_single_coalesced(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Work:
         works = [self.reduce_scatter_single(*pair, opts) for pair in zip(outputs, inputs, strict=True)]
-        return Work(self._context, [work.transfers[0] for work in works], outputs)
+        return Work(self._context, [transfer for work in works for transfer in work.transfers], outputs)
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None, timeout: Any = None) -> Work:
         name = "all_to_all"

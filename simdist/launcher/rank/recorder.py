@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from simdist.communication.descriptors import ComputeOp, SendOp, StepOps, StreamOp, WaveOps
+from simdist.compute_types import add_operators
 
 
 @dataclass(eq=False)
@@ -68,7 +69,7 @@ class Recorder:
 
     def flush(self) -> None:
         """Put the computation so far on the current stream."""
-        for op in self.take_compute():
+        for op in _join_traffic(self.take_compute()):
             self.add((op,), self.current)
 
     def add(self, ops: WaveOps, stream: Lane | None, after: Iterable[Entry] = (), **fields: Any) -> Entry:
@@ -166,3 +167,13 @@ class Recorder:
             else:
                 needed |= entry.after
         return postponed
+
+
+def _join_traffic(ops: Sequence[ComputeOp]) -> Sequence[ComputeOp]:
+    """Add a pass's other operators to its largest matmuls, because the host issues both while either runs."""
+    passes = [op for op in ops if op.operators is not None]
+    if len(passes) < 2 or (traffic := passes[-1]).flops:
+        return ops
+    largest = max(passes, key=lambda op: op.flops)
+    joined = replace(largest, operators=add_operators([largest.operators, traffic.operators]))
+    return [joined if op is largest else op for op in ops if op is not traffic]

@@ -13,16 +13,16 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import _disable_current_modes
-from torch.utils.data import dataloader
 
 from simdist.launcher.kernels.flex import build_masks_in_strips
+from simdist.launcher.kernels.fused_layers import fuse_operators
 from simdist.launcher.kernels.importer import StandInFinder
 from simdist.launcher.kernels.triton_kernels import skip_compiled_kernels
 from simdist.launcher.protocol import ShapeReport
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_patches import BuiltinProxy, choose_by_caller, rewrite_arguments
-from simdist.launcher.rank.placement_mode import PlacementMode
+from simdist.launcher.rank.placement_mode import LOADER_METHODS, PlacementMode
 from simdist.launcher.rank.shape_checkpoints import replace_checkpoints
 from simdist.launcher.shapes.dispatch import ShapeMode
 from simdist.launcher.shapes.memory import MemoryMeter, watch_resizing
@@ -84,10 +84,10 @@ def _keep_loaders_real(context: RankContext) -> None:
 
     @contextmanager
     def run_on_data() -> Iterator[None]:
-        with _disable_current_modes(), PlacementMode() if context.uses_cuda else nullcontext():
+        with _disable_current_modes(), PlacementMode(context) if context.uses_cuda else nullcontext():
             yield
 
-    for owner, name in ((dataloader.DataLoader, "__iter__"), (dataloader._BaseDataLoaderIter, "__next__")):
+    for owner, name in LOADER_METHODS:
         setattr(owner, name, run_on_data()(getattr(owner, name)))
 
 
@@ -96,12 +96,16 @@ def _fuse_rms_norm() -> None:
     normalize = torch.rms_norm
     is_autocast = torch._C._dispatch_has_kernel_for_dispatch_key("aten::rms_norm", torch._C.DispatchKey.AutocastCUDA)
 
+    @fuse_operators
+    def run_stand_in(*args: Any, **kwargs: Any) -> Any:
+        return FusedKernels().__torch_function__(normalize, (), args, kwargs)
+
     def normalize_fused(input: Tensor, *args: Any, **kwargs: Any) -> Any:
         if not _is_placeholder(input):  # the stand-in would hide a DTensor's communication
             return normalize(input, *args, **kwargs)
         if is_autocast and torch.is_autocast_enabled("cuda") and input.dtype is not torch.float64:
             input = input.float()
-        return FusedKernels().__torch_function__(normalize, (), (input, *args), kwargs)
+        return run_stand_in(input, *args, **kwargs)
 
     vars(torch)["rms_norm"] = BuiltinProxy(normalize, normalize_fused)
 

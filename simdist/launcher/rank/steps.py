@@ -28,7 +28,6 @@ from simdist.launcher.fast_forward.replayer import PassReplayer
 from simdist.launcher.protocol import ScriptSpec, StepLimitReached, StepRecord
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.weight_watcher import WeightWatcher
-from simdist.program.state_serialization import iter_tensors
 
 #: Number of recent distinct steps that are sent only once.
 _MAX_STRUCTURES = 64
@@ -114,7 +113,7 @@ class StepTracker:
             if name == "lr" or not self._context.spec.shapes_only:  # any other may come from a placeholder
                 self._metrics[name].append(number)
         if end_step:
-            self._weights.stop()
+            self._weights.defer_to_script()
             # Before the first such call, the update may have ended this step already.
             ended = self.steps > 0 and not (self._explicit or self._uses_modules or self._has_run_backward)
             self._explicit = True
@@ -193,8 +192,6 @@ class StepTracker:
         """Record an update that the script has made without an optimizer, and return whether there was one."""
         if self._running is not None or not self._is_owner or not self._weights.find_update():
             return False
-        with self._attribute_to_optimizer(""):
-            self._context.meter.add_update(3 * sum(map(_count_local_bytes, self._weights.list_weights())))
         self.has_updated = True
         return True
 
@@ -233,7 +230,6 @@ class StepTracker:
             with self._update:
                 self._update.enter_context(self._record_update(optimizer))
                 result = step(optimizer, *args, **kwargs)
-                self._context.meter.add_update(_count_update_bytes(optimizer))
             self._after_update(optimizer)
             return result
 
@@ -319,24 +315,12 @@ def _is_closure(value: object) -> bool:
     return callable(value) and not isinstance(value, torch.nn.Module)
 
 
-def _count_update_bytes(optimizer: Optimizer) -> int:
-    """Return the least that any update moves: it reads gradients, and reads and writes parameters and state."""
-    params = [x for group in optimizer.param_groups for x in group["params"] if x.grad is not None]
-    state = (x for param in params for x in iter_tensors(optimizer.state.get(param)) if x.ndim)
-    return 3 * sum(map(_count_local_bytes, params)) + 2 * sum(map(_count_local_bytes, state))
-
-
 def _read_number(value: Any) -> float:
     """Convert a number or a one-element tensor, without the host synchronization that ``item()`` would record."""
     if not isinstance(value, torch.Tensor):
         return float(value)
     whole: Any = value.detach()
     return float((whole.full_tensor() if hasattr(whole, "full_tensor") else whole).reshape(()).tolist())
-
-
-def _count_local_bytes(x: Any) -> int:
-    local = getattr(x, "_local_tensor", x)
-    return int(local.numel() * local.element_size())
 
 
 def _mean(values: list[float]) -> float:

@@ -9,6 +9,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from simdist.launcher.kernels.fused_layers import fuse_operators
+
 
 class _Statistics(torch.autograd.Function):
     """Maps ``x`` [channels, n] to the mean and biased variance [channels] over all ranks, and their total count."""
@@ -38,6 +40,12 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
     if not (layer.training and dist.is_initialized() and dist.get_world_size(layer.process_group) > 1):
         return nn.modules.batchnorm._BatchNorm.forward(layer, input)
     layer._check_input_dim(input)
+    output: Tensor = _normalize(layer, input)
+    return output
+
+
+@fuse_operators
+def _normalize(layer: Any, input: Tensor) -> Tensor:
     x = input.to(torch.promote_types(input.dtype, torch.float32))
     # torch leaves Function.apply without types.
     mean, variance, count = _Statistics.apply(x.transpose(0, 1).flatten(1), layer.process_group)  # type: ignore[no-untyped-call]
@@ -51,8 +59,7 @@ def _forward(layer: Any, input: Tensor) -> Tensor:
     x = (x - mean.view(shape)) * (variance + layer.eps).rsqrt().view(shape)
     x = x if layer.weight is None else x * layer.weight.view(shape)
     x = x if layer.bias is None else x + layer.bias.view(shape)
-    output: Tensor = x.to(input.dtype)
-    return output
+    return x.to(input.dtype)
 
 
 def allow_sync_batch_norm() -> None:

@@ -12,9 +12,13 @@ import torch
 import torch.distributed
 from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import rpc
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+from torch.nn.parallel import DistributedDataParallel
 
 from simdist.launcher.rank import streams
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.cuda_patches import rewrite_arguments
 from simdist.launcher.rank.futures import FutureTracker
 from simdist.launcher.rank.process_group import RecordingGroup
 from simdist.launcher.rank.store import replace_stores
@@ -34,6 +38,7 @@ def install_hooks(context: RankContext) -> list[str]:
     _watch_backward(context)
     allow_sync_batch_norm()
     _watch_ddp_hooks(context)
+    _watch_wrappers(context)
     return notes
 
 
@@ -124,3 +129,12 @@ def _watch_ddp_hooks(context: RankContext) -> None:
         register(reducer, state, run_hook)
 
     hooks._register_comm_hook = register_watched
+
+
+def _watch_wrappers(context: RankContext) -> None:
+    def watch(owner: type, name: str) -> None:
+        rewrite_arguments(owner, "__init__", lambda arguments: context.wrappers.add(name))
+
+    watch(DistributedDataParallel, "DDP")
+    watch(FullyShardedDataParallel, "FSDP")
+    watch(FSDPState, "FSDP")

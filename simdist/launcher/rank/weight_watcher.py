@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import gc
-import sys
 import weakref
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from simdist.launcher.protocol import LATE_END_STEP
 from simdist.launcher.rank.context import RankContext
 
 #: If the script has built an optimizer, this many passes and then this many other updates must go by without it.
@@ -38,7 +37,8 @@ class WeightWatcher:
     def __init__(self, context: RankContext) -> None:
         self._context = context
         self._versions: list[tuple[weakref.ref[Tensor], _Versions]] = []
-        self.expects_optimizer = self._is_stopped = self._is_armed = False
+        self.expects_optimizer = self._is_armed = False
+        self._is_stopped = not context.spec.finds_updates
         self._passes = self._writes = self._updates = 0
 
     def list_weights(self) -> list[Tensor]:
@@ -50,6 +50,12 @@ class WeightWatcher:
         self._is_stopped = True
         self._versions = []
 
+    def defer_to_script(self) -> None:
+        """Leave the steps to a script that marks them itself. If updates were taken for steps, it must start again."""
+        if self._updates and not self._is_stopped:
+            self._context.hub.abandon(LATE_END_STEP)
+        self.stop()
+
     def defer_to_optimizer(self) -> None:
         """Take an optimizer's update for the step's. Unless it is an outer optimizer, it marks all later steps."""
         self._is_armed = False
@@ -59,8 +65,6 @@ class WeightWatcher:
     def remember(self) -> bool:
         """Note the state after a backward pass, and return whether the next pass must look for an update."""
         self._passes += 1
-        if self._passes == 1 and _marks_own_steps():
-            self.stop()
         if self._is_stopped or (self.expects_optimizer and self._passes <= _PATIENCE):
             return False
         limit = self._context.spec.max_steps
@@ -96,15 +100,6 @@ class WeightWatcher:
         sign = "changes its weights" if self._writes else "clears its gradients"
         note = f"without a torch.optim.Optimizer, a step ends when the script {sign}; if that is wrong, call {_ADVICE}"
         return [note] if self._updates else []
-
-
-def _marks_own_steps() -> bool:
-    """Return whether the script's file calls ``simdist.log(end_step=...)``, perhaps only after several updates."""
-    try:
-        source = Path(getattr(sys.modules["__main__"], "__file__", None) or "").read_bytes()
-    except OSError:
-        return False
-    return b"simdist" in source and b"end_step" in source
 
 
 def _read_versions(x: Tensor) -> _Versions:

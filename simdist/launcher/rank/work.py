@@ -112,8 +112,8 @@ class Work(dist.Work):
         self._context, self.transfers, self._result = context, transfers, list(result)
 
     def wait(self, timeout: Any = None) -> bool:
-        self._context.hub.check_caller()
         for transfer in self.transfers:
+            self._context.hub.check_caller()
             if timeout and not transfer.fetch(timeout.total_seconds()):
                 raise RuntimeError(f"{describe_call(transfer.call)} timed out, because another rank did not take part")
             transfer.wait()
@@ -121,6 +121,8 @@ class Work(dist.Work):
 
     def is_completed(self) -> bool:
         """Wait if the other ranks can complete the work, because any other answer would depend on their speed."""
+        if not self.transfers:
+            return True
         if not all(transfer.fetch(0.0) for transfer in self.transfers):
             return False
         self.wait()
@@ -156,8 +158,11 @@ class Work(dist.Work):
 
     def _create_future(self, value: Any) -> torch.futures.Future[Any]:
         """Return a future that has its value already, and runs callbacks on a stream that waits for the transfers."""
-        self._context.hub.check_caller()
         future: torch.futures.Future[Any] = torch.futures.Future()
+        if not self.transfers:
+            future.set_result(value)
+            return future
+        self._context.hub.check_caller()
         with self._context.recorder.use(create_callback_stream(self._context)):
             self.wait()
             future.set_result(value)

@@ -20,10 +20,12 @@ from simdist.launcher.protocol import CaveatKind
 from simdist.launcher.rank.call_sites import find_call_site
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.context import RankContext
+from simdist.launcher.rank.operator_bytes import count_bytes, list_tensors
 from simdist.launcher.rank.operator_counter import (
     OperatorCounter,
     count_kernel,
     count_skipped,
+    count_traffic,
     find_format,
     holds_scores,
 )
@@ -93,7 +95,7 @@ class ShapeMode(TorchDispatchMode):
             return func(*args, **kwargs)
         if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # the subclass first reduces the call to its local tensors
-        kind, inputs = classify(func), _list_tensors((*args, *kwargs.values()))
+        kind, inputs = classify(func), list_tensors((*args, *kwargs.values()))
         if kind == "wrapper" and self._regions.used:
             self.memory.store_fused(inputs)
         if kind in ("composite", "wrapper"):
@@ -118,7 +120,9 @@ class ShapeMode(TorchDispatchMode):
         out, flops = self._run(func, kind, args, kwargs, inputs)
         if self._context.uses_cuda:
             mark_results(func, args, kwargs, out)
-        outputs = _list_tensors([out])
+        if kind != "custom":  # a skipped kernel is counted as such
+            count_traffic(func, args, kwargs, out, self._context.uses_cuda)
+        outputs = list_tensors([out])
         self._count_memory(func, kind, inputs, outputs, flops)
         self._label_results(func, kind, inputs, outputs, flops)
         return out
@@ -229,7 +233,7 @@ class ShapeMode(TorchDispatchMode):
         if op._opname == "_amp_foreach_non_finite_check_and_unscale_":  # its flag must stay 0
             return None, 0.0
         written = [kwargs.get(name) if index >= len(args) else args[index] for index, name in _list_written(op)]
-        targets = _list_tensors(written)
+        targets = list_tensors(written)
         if kind == "overwrite" and not unknown and _can_hold_data(args[0]):
             set_value(args[0], None)
         if targets and not unknown and not any(get_value(x) is not None or is_large(x) for x in targets):
@@ -239,7 +243,7 @@ class ShapeMode(TorchDispatchMode):
                 out = self._write(op, args, kwargs, written)
             else:
                 out = self._create(op, kind, args, kwargs, inputs, bool(unknown))
-            for x in _list_tensors([out, targets]):
+            for x in list_tensors([out, targets]):
                 set_value(x, placeholders.derive_value(op, args, kwargs, unknown, x))
         if out is NotImplemented:
             return op(*args, **kwargs), 0.0
@@ -248,7 +252,7 @@ class ShapeMode(TorchDispatchMode):
         if inputs and inputs[0].is_meta and _is_called_from("distributed/tensor/_sharding_prop.py"):
             return out, 0.0
         if kind == "custom":
-            count_kernel(op._schema.name, "skipped_kernels", _count_bytes(inputs + _list_tensors([out])))
+            count_kernel(op._schema.name, "skipped_kernels", _count_bytes(inputs + list_tensors([out])))
         return out, count_skipped(op, args, kwargs, out)
 
     def _write(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any], written: list[Any]) -> Any:
@@ -286,7 +290,7 @@ class ShapeMode(TorchDispatchMode):
             raise
         if kwargs["device"].type == "meta" if kwargs.get("device") else any(x.is_meta for x in inputs):
             return meta
-        results = _list_tensors([meta])
+        results = list_tensors([meta])
         if not unknown:
             # A corpus of token IDs stays real when it is converted or shuffled.
             held = max((x.numel() for x in inputs if x.is_contiguous()), default=0)
@@ -310,18 +314,8 @@ def _list_written(op: Any) -> list[tuple[int, str]]:
     return [(index, x.name) for index, x in enumerate(op._schema.arguments) if x.alias_info and x.alias_info.is_write]
 
 
-def _list_tensors(values: Iterable[Any]) -> list[Tensor]:
-    tensors = []
-    for value in values:
-        if isinstance(value, Tensor):
-            tensors.append(value)
-        elif isinstance(value, list | tuple):
-            tensors += _list_tensors(value)
-    return tensors
-
-
 def _count_bytes(tensors: Iterable[Tensor]) -> int:
-    return sum(min(x.nbytes, x.untyped_storage().nbytes()) for x in tensors)
+    return sum(map(count_bytes, tensors))
 
 
 def _allocate(meta: Any) -> Any:

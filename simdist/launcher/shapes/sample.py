@@ -44,7 +44,7 @@ class RankSample:
 
     def add_call(self, rank: int, call: Call) -> None:
         """Keep a call, and ask for the ranks without which it has no result."""
-        if len(call.members) > 1:
+        if len(call.members) > 1 and not call.is_background:
             self._traces[rank].calls.append(call)
         if needed := _list_needed(call):
             self.require(needed, f"rank {rank} called {describe_call(call)}")

@@ -10,7 +10,7 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import PassOperators
 from simdist.runs.timing_builders import build_compute
 from simdist.scenario.timing_config import HasTimingConfig
-from simdist.timing.compute.device_specs import judge_memory
+from simdist.timing.compute.device_specs import devices, judge_memory
 from simdist.timing.compute.settings import ComputeSettings
 
 
@@ -35,7 +35,9 @@ def assess_caveats(summary: Mapping[str, Any], conditions: HasTimingConfig) -> l
     entries = []
     for entry in summary["caveats"]:
         shares = {"step_share": 0.0, "memory_share": 0.0}
-        if entry["kind"] != "float32" or is_float32_slow:
+        if entry["kind"] == "host":
+            shares["step_share"] = estimate_host_seconds(entry) / step_seconds if step_seconds else 1.0
+        elif entry["kind"] != "float32" or is_float32_slow:
             if step_seconds and settings.profile is None:
                 seconds = math.fsum(compute.roofline(_restore_op(**work)) for work in entry["work"])
                 shares["step_share"] = min(1.0, seconds / step_seconds)
@@ -43,6 +45,13 @@ def assess_caveats(summary: Mapping[str, Any], conditions: HasTimingConfig) -> l
                 shares["memory_share"] = size / memory["in_use_bytes"]
         entries.append({**entry, **shares})
     return entries
+
+
+def estimate_host_seconds(entry: Mapping[str, Any]) -> float:
+    """Return the seconds that the memory traffic of the caveat ``host`` takes on one CPU core."""
+    rate = devices.get("cpu-core").memory_bytes_per_second
+    assert rate is not None
+    return math.fsum(work["memory_bytes"] for work in entry["work"]) / rate
 
 
 def _restore_op(operators: Mapping[str, float] | None, **fields: Any) -> ComputeOp:

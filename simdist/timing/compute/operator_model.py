@@ -75,6 +75,11 @@ _TYPICAL_PASS = ComputeOp(4.1e12, operators=PassOperators(5.5e11, 2.8e11, 9.7e8,
 _ITEM_BYTES: Mapping[str, int] = {"tf32": 4, "float32": 4, "float64": 8}
 
 
+def get_item_bytes(format: str) -> int:
+    """Return the bytes of an operand's elements, given the matmul's dtype. Float8 operands also exist in 16 bits."""
+    return _ITEM_BYTES.get(format, 2)
+
+
 def select_software(name: str, rates: KernelRates, table: Mapping[Any, Software] = SOFTWARE) -> Software:
     """Return the constants of a kind of software on a GPU."""
     if rates.portable_attention is not None:
@@ -109,9 +114,12 @@ class OperatorModel:
         if software.logit_accesses is not None:
             accesses -= (software.activation_accesses - software.logit_accesses) * op.operators.logits
         accesses += software.weight_accesses * op.operators.weights
-        elementwise = accesses * _ITEM_BYTES.get(op.format, 2) / self.memory_bytes_per_second
+        elementwise = (accesses * get_item_bytes(op.format) + op.operators.eager_bytes) / self.memory_bytes_per_second
         kernels = self._estimate_matmul_seconds(op) + self._estimate_attention_seconds(op) + elementwise
-        return max(kernels, software.host_seconds * op.operators.calls)
+        eager = op.operators.eager_calls
+        return max(
+            kernels, software.host_seconds * (op.operators.calls - eager) + SOFTWARE["eager"].host_seconds * eager
+        )
 
     def split_tensors(self) -> OperatorModel:
         """Return the model of the same software under tensor parallelism."""
@@ -133,7 +141,7 @@ class OperatorModel:
         if self.device.matmul_dtype(dtype) == "float8":
             arithmetic *= self.float8_factor
         # This term makes narrow matmuls, and attention over short sequences, less efficient.
-        traffic = rates.traffic * operators.operands * _ITEM_BYTES.get(op.format, 2)
+        traffic = rates.traffic * operators.operands * get_item_bytes(op.format)
         memory = traffic / self.device.memory_bytes_per_second
         hidden = (1 - self.exposed_traffic) * min(arithmetic, memory)
         matmul = arithmetic + memory - hidden + rates.call_seconds * operators.calls

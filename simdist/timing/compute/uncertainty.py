@@ -33,13 +33,15 @@ class ComputeRange(NamedTuple):
 #: ``fused`` is the default, so its range also covers users whose software is of another kind.
 BY_SOFTWARE: Mapping[str, ComputeRange] = {
     "fused": ComputeRange(0.7, 1.3),
-    "eager": ComputeRange(0.85, 1.4),
-    "megatron": ComputeRange(0.88, 1.12),
+    "eager": ComputeRange(0.8, 1.4),
+    "megatron": ComputeRange(0.8, 1.1),
 }
 #: The further factors for a GPU whose kernel rates are guessed.
 GUESSED_RATES = ComputeRange(0.8, 1.25)
 #: The default MFU on a ``custom`` device. Published steps reach up to twice that share of the peak.
 GUESSED_MFU = ComputeRange(0.5, 1.6)
+#: A launched model that is not a transformer. This is a guess, because no such run was fitted.
+UNFITTED_MODEL = ComputeRange(0.5, 2.5)
 #: A step at another batch, context or layout than the measured one.
 MEASURED = ComputeRange(0.85, 1.25)
 #: A given MFU is taken to come from a measured step of the same model.

@@ -3,6 +3,7 @@
 import multiprocessing
 import threading
 from contextlib import suppress
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -36,7 +37,8 @@ end_step([output], [values.sum(0).split(sizes)[rank]])
 dist.barrier()
 with suppress(Exception):
     if rank < 2:
-        helper = (threading.Thread, multiprocessing.get_context("fork").Process)[rank](target=dist.barrier)
+        send = partial(dist.send, torch.ones(1), 2)
+        helper = (threading.Thread, multiprocessing.get_context("fork").Process)[rank](target=send)
         helper.start()
         helper.join()
     elif rank == 2:

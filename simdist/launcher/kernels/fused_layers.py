@@ -1,0 +1,41 @@
+"""Layers that are one kernel on a GPU and several operators on the CPU, whose memory traffic is that of the former."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from simdist.launcher.rank.operator_bytes import count_bytes, list_tensors
+from simdist.launcher.rank.operator_counter import count_fused_kernel, hide_traffic, is_traffic_counted, open_library
+
+
+def fuse_operators(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that costs one access to each operand. Its backward pass also reads the inputs again."""
+
+    @functools.wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        if not is_traffic_counted():
+            return function(*args, **kwargs)
+        with hide_traffic():
+            out = function(*args, **kwargs)
+        inputs = list_tensors((*args, *kwargs.values()))
+        results = [x for x in list_tensors([out]) if not any(x is given for given in inputs)]
+        if results:
+            read = sum(map(count_bytes, inputs))
+            written = sum(map(count_bytes, results))
+            count_fused_kernel(read + written, inputs)
+            if (node := results[0].grad_fn) is not None:
+                node.register_hook(lambda gradients, incoming: count_fused_kernel(2 * read + written, ()))
+        return out
+
+    return run
+
+
+def fuse_layers() -> None:
+    """Count dropout and RMSNorm as one kernel each. Their values stay those of torch's own formulas."""
+    for op in (torch.ops.aten.dropout.default, torch.ops.aten.rms_norm.default):
+        formula = functools.partial(op._op_dk, torch._C.DispatchKey.CompositeImplicitAutograd)
+        open_library("aten").impl(op, fuse_operators(formula), "AutogradCPU")

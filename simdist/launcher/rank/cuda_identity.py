@@ -1,0 +1,137 @@
+"""What ``torch.cuda``, ``torch.version`` and ``torch.backends`` report about the simulated GPU and its libraries.
+
+Torch's own code keeps the answers of its real build, on which its imports depend.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from simdist.launcher.nvidia_smi import provide_nvidia_smi
+from simdist.launcher.placement import get_place
+from simdist.launcher.protocol import ScriptSpec
+from simdist.launcher.rank.cuda_device import CudaDevice
+from simdist.launcher.rank.cuda_patches import choose_by_caller, is_script_call
+
+#: Recent versions of the libraries. Scripts compare them with older ones before they use bfloat16 or a kernel.
+_CUDA_VERSION = "13.0"
+_CUDNN_VERSION = 91900
+_NCCL_VERSION = (2, 28, 0)
+#: These read NVML, and describe an idle GPU as the stand-in for ``nvidia-smi`` does.
+_SENSORS = ("utilization", "memory_usage", "temperature", "power_draw", "clock_rate")
+
+
+@dataclass(frozen=True)
+class DeviceProperties:
+    """The result of ``torch.cuda.get_device_properties``. The defaults are an A100's."""
+
+    name: str
+    major: int = 8
+    minor: int = 0
+    multi_processor_count: int = 108
+    max_threads_per_multi_processor: int = 2048
+    warp_size: int = 32
+    total_memory: int = 80 * 2**30
+    max_threads_per_block: int = 1024
+    regs_per_multiprocessor: int = 2**16
+    shared_memory_per_block: int = 48 * 2**10
+    is_integrated: int = 0
+    is_multi_gpu_board: int = 0
+
+
+#: By preset. The names are the driver's, by which scripts look up peak FLOP/s.
+GPU_PROPERTIES = {
+    "b200": DeviceProperties("NVIDIA B200", 10, 0, 148),
+    "h200": DeviceProperties("NVIDIA H200", 9, 0, 132),
+    "h100": DeviceProperties("NVIDIA H100 80GB HBM3", 9, 0, 132),
+    "a100": DeviceProperties("NVIDIA A100-SXM4-80GB"),
+    "mi300x": DeviceProperties("AMD Instinct MI300X", 9, 4, 304, warp_size=64),
+    "l40s": DeviceProperties("NVIDIA L40S", 8, 9, 142, 1536),
+    "a40": DeviceProperties("NVIDIA A40", 8, 6, 84, 1536),
+    "rtx4090": DeviceProperties("NVIDIA GeForce RTX 4090", 8, 9, 128, 1536),
+    "l4": DeviceProperties("NVIDIA L4", 8, 9, 58, 1536),
+    "a6000": DeviceProperties("NVIDIA RTX A6000", 8, 6, 84, 1536),
+    "rtx5090": DeviceProperties("NVIDIA GeForce RTX 5090", 12, 0, 170, 1536),
+    "rtx3090": DeviceProperties("NVIDIA GeForce RTX 3090", 8, 6, 82, 1536),
+    "v100": DeviceProperties("Tesla V100-SXM2-32GB", 7, 0, 80),
+}
+
+
+def describe_device(spec: ScriptSpec) -> DeviceProperties:
+    """Return the properties of the launch's device, with the memory with which its peak is compared."""
+    properties = GPU_PROPERTIES.get(spec.device, DeviceProperties(f"simdist {spec.device}"))
+    return replace(properties, total_memory=int(spec.device_bytes or properties.total_memory))
+
+
+def build_queries(state: CudaDevice, gpu: DeviceProperties, available: bool) -> dict[str, Any]:
+    """Return the functions of ``torch.cuda`` and ``torch.accelerator`` that describe devices, by name."""
+    accelerator = torch.device("cuda") if available else None
+    architecture = f"{gpu.major}{gpu.minor}"
+    return {
+        "is_available": choose_by_caller(lambda: available, _answer(False)),
+        "is_initialized": choose_by_caller(lambda: state.used, _answer(False)),
+        "device_count": choose_by_caller(lambda: state.count * available, _answer(0)),
+        "current_accelerator": choose_by_caller(_answer(accelerator), _answer(None)),
+        "get_device_properties": _answer(gpu),
+        "get_device_name": _answer(gpu.name),
+        "get_device_capability": _answer((gpu.major, gpu.minor)),
+        "get_arch_list": lambda: [f"sm_{architecture}"] * available,
+        "get_gencode_flags": _answer(f"-gencode compute=compute_{architecture},code=sm_{architecture}" * available),
+        "can_device_access_peer": lambda device, peer_device: device != peer_device,
+        "get_allocator_backend": _answer("native"),
+        "is_bf16_supported": lambda including_emulation=True: available and (including_emulation or gpu.major >= 8),
+        "is_tf32_supported": lambda: available and gpu.major >= 8,
+        **dict.fromkeys(_SENSORS, _answer(0)),
+    }
+
+
+def report_libraries(state: CudaDevice, gpu: DeviceProperties, available: bool) -> None:
+    """Replace the answers outside of ``torch.cuda``'s own namespace."""
+    vars(torch.cuda.nccl).update(version=_answer(_NCCL_VERSION))
+    # Extensions such as torchvision compare a CUDA build's version with their own, so that one stays.
+    _report_cuda_version((torch.version.cuda or _CUDA_VERSION) if available else None)
+    if not available:
+        return
+    provide_nvidia_smi(gpu.name, state.count, gpu.total_memory, f"{gpu.major}.{gpu.minor}")
+    has_flash = gpu.major >= 8
+
+    def can_use_flash(params: Any, debug: bool = False) -> bool:
+        return has_flash and params.query.element_size() == 2 and params.attn_mask is None
+
+    def get_device_module(device: Any = None) -> Any:
+        return find_module("cuda" if device is None else device)
+
+    find_module = torch.get_device_module
+    backends = torch.backends
+    replacements: dict[tuple[Any, str], Callable[..., Any]] = {
+        (backends.cuda, "is_built"): _answer(True),
+        (backends.cuda, "is_flash_attention_available"): _answer(True),
+        (backends.cuda, "can_use_flash_attention"): can_use_flash,
+        (backends.cuda, "can_use_cudnn_attention"): can_use_flash,
+        (backends.cuda, "can_use_efficient_attention"): lambda params, debug=False: params.query.element_size() <= 4,
+        (backends.cudnn, "is_available"): _answer(True),
+        (backends.cudnn, "is_acceptable"): lambda tensor: get_place(tensor).is_gpu and tensor.is_floating_point(),
+        (backends.cudnn, "version"): _answer(_CUDNN_VERSION),
+        (torch.cuda.nccl, "is_available"): _answer(True),
+        (torch.cuda.amp, "amp_definitely_not_available"): _answer(False),
+        (torch.cuda.amp.common, "amp_definitely_not_available"): _answer(False),
+        (torch, "get_device_module"): get_device_module,
+    }
+    for (module, name), function in replacements.items():
+        if original := getattr(module, name, None):
+            vars(module)[name] = choose_by_caller(function, original)
+
+
+def _report_cuda_version(version: str | None) -> None:
+    real = torch.version.cuda
+    attribute = property(lambda module: version if is_script_call() else real)
+    torch.version.__class__ = type("module", (ModuleType,), {"cuda": attribute})
+
+
+def _answer(value: Any) -> Callable[..., Any]:
+    return lambda *args, **kwargs: value
