@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from statistics import median
+from statistics import fmean, median
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -62,7 +62,10 @@ class Label(NamedTuple):
 
 
 class LinearRun(NamedTuple):
-    """A measured step, and its planned time as ``offset + slope x (seconds of the passes)``."""
+    """A measured step, and its planned time as ``offset + slope x (seconds of the passes)``.
+
+    ``range`` has the ends of the plan's range with the default software, as multiples of its step time.
+    """
 
     label: Label
     device: str
@@ -72,6 +75,7 @@ class LinearRun(NamedTuple):
     passes: Counter[ComputeOp]
     offset: float
     slope: float
+    range: tuple[float, float]
 
     def predict(self, constants: Constants, is_named: bool) -> float:
         """Return the step time with other constants, for the run's own software or else for the default."""
@@ -138,7 +142,14 @@ def _linearize_plan(label: Label, planned: RunEstimate, seconds: float, cache: S
     slower = cache.replay(planned.recorded_steps, override(scenario, {"compute.scale": 1.1})).step_seconds
     share = (slower - planned.step_seconds) / 0.1
     line = planned.step_seconds - share, share / _sum_seconds(model, passes)
-    return LinearRun(label, scenario.compute.device, scenario.mesh.tensor > 1, seconds, model, passes, *line)
+    default = (
+        plan(override(scenario, {"compute.software": "fused"}), cache)
+        if scenario.compute.software != "fused"
+        else planned
+    )
+    low, high = (bound / default.step_seconds for bound in default.step_range)
+    is_split = scenario.mesh.tensor > 1
+    return LinearRun(label, scenario.compute.device, is_split, seconds, model, passes, *line, (low, high))
 
 
 def fit_constants(runs: Sequence[LinearRun]) -> Constants:
@@ -163,14 +174,19 @@ def fit_constants(runs: Sequence[LinearRun]) -> Constants:
 
 def tabulate_left_out(runs: Sequence[LinearRun]) -> Iterator[Sequence[str]]:
     """Yield each source's median error with the defaults, under constants that were fitted to the other sources."""
-    yield "Source left out", "Runs", "Median error", "Median bias"
+    yield "Source left out", "Runs", "Median error", "Median bias", "In the range"
     medians = []
+    shares = []
     for source in dict.fromkeys(one.label.source for one in runs):
         constants = fit_constants([one for one in runs if one.label.source != source])
-        errors = [one.predict(constants, False) / one.seconds - 1 for one in runs if one.label.source == source]
+        own = [one for one in runs if one.label.source == source]
+        errors = [one.predict(constants, False) / one.seconds - 1 for one in own]
         medians.append(median(map(abs, errors)))
-        yield source, str(len(errors)), f"{medians[-1]:.1%}", f"{median(errors):+.1%}"
-    yield "Median source", "", f"{median(medians):.1%}", ""
+        shares.append(
+            fmean(one.range[0] <= 1 / (1 + error) <= one.range[1] for one, error in zip(own, errors, strict=True))
+        )
+        yield source, str(len(own)), f"{medians[-1]:.1%}", f"{median(errors):+.1%}", f"{shares[-1]:.0%}"
+    yield "Median source; mean share", "", f"{median(medians):.1%}", "", f"{fmean(shares):.0%}"
 
 
 def describe_constants(constants: Constants) -> str:
