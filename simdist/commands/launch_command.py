@@ -153,6 +153,10 @@ def _describe_steps(summary: Mapping[str, Any], where: str) -> list[str]:
     loss = "" if summary["final_train_loss"] is None else f", final loss {summary['final_train_loss']:.4g}"
     if has_steps:
         total = format_time(summary["simulated_seconds"])
-        used = f"; the means are those of steps {steady['first']} to {steady['last']}" if steady else ""
+        used = ""
+        if steady and steady["first"] == steady["last"]:
+            used = f"; the figures above are those of step {steady['first']}"
+        elif steady:
+            used = f"; the means are those of steps {steady['first']} to {steady['last']}"
         lines.append(f"{summary['steps']} steps in {total} of simulated time{loss}{used}")
     return lines

@@ -151,7 +151,8 @@ def test_host_buffers_are_not_gpu_memory(tmp_path):
 def test_llama_3_8b_agrees_with_its_plan(tmp_path):
     script = Path(__file__).parents[2] / "scenarios" / "scripts" / "llama_fsdp2.py"
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **runpy.run_path(script)["LLAMA3_8B"]}))
-    plan = simdist.plan(str(tmp_path), {"mesh.shards": 64, "workload.context": 4096, "workload.batch": 1})
+    layout = {"mesh.shards": 64, "workload.context": 4096, "workload.batch": 1}
+    plan = simdist.plan(str(tmp_path), {**layout, "compute.software": "eager"})
     settings, planned = {"network": plan.scenario.to_dict()["network"]}, plan.to_dict()
     run = simdist.launch(script, workers=64, out=tmp_path / "run", settings=settings, shapes_only=True, max_steps=3)
     assert run.steps.sent_bytes_per_worker.iloc[1] == planned["sent_bytes_per_worker"]

@@ -18,6 +18,7 @@ class NodeRanges:
 
     def __init__(self) -> None:
         self.is_inside = False
+        self._first = 0
         #: Autograd's sequence numbers at which blocks began and ended, in turn.
         self._bounds = array("Q")
 
@@ -29,20 +30,25 @@ class NodeRanges:
         node = torch._C._current_autograd_node() if self._bounds else None
         return node is not None and bisect_right(self._bounds, node._sequence_nr()) % 2 == 1
 
+    @property
+    def has_nodes(self) -> bool:
+        """Whether a block is running, and autograd has recorded any of it."""
+        return self.is_inside and torch._C._autograd._get_sequence_nr() > self._first
+
     @contextmanager
     def record(self) -> Iterator[None]:
         """Add the ``with`` block, unless it is within another."""
         if self.is_inside:
             yield
             return
-        first = torch._C._autograd._get_sequence_nr()
+        self._first = torch._C._autograd._get_sequence_nr()
         self.is_inside = True
         try:
             yield
         finally:
+            if self.has_nodes:
+                self._bounds.extend((self._first, torch._C._autograd._get_sequence_nr()))
             self.is_inside = False
-            if (end := torch._C._autograd._get_sequence_nr()) > first:
-                self._bounds.extend((first, end))
 
 
 class CompiledRegions(NodeRanges):

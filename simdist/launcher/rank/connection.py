@@ -102,7 +102,7 @@ class HubConnection:
                 if number in self._replies:
                     return self._replies.pop(number)
                 self._is_receiving = True
-            arrived = {}
+            arrived: dict[int | None, Any] = {}
             try:
                 reply = self._connection.recv()
                 arrived = {reply.number: reply.reply} if isinstance(reply, BackgroundReply) else {None: reply}

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed._shard.sharded_tensor.api import _SHARDED_OPS
 from torch.distributed.device_mesh import DeviceMesh
 
 from simdist.launcher.placement import get_place
@@ -65,3 +66,5 @@ def report_places(context: RankContext, device: CudaDevice) -> None:
     }
     for (owner, name), value in replacements.items():
         setattr(owner, name, value)
+    # ShardedTensor finds its implementation of a property by the getter.
+    _SHARDED_OPS[vars(Tensor)["device"].__get__] = _SHARDED_OPS[get_real_device]

@@ -69,6 +69,10 @@ def install_cuda_shim(context: RankContext, notes: list[str], memory: MemoryMete
     redirect_storages(device)
     redirect_distributed(device, context.spec.cuda_available)
     _redirect_mixed_precision(device)
+    _redirect_streams(device)
+    # Scripts divide this machine's cores among the simulated GPUs, which may be more.
+    set_threads = torch.set_num_threads
+    vars(torch)["set_num_threads"] = BuiltinProxy(set_threads, lambda count: set_threads(count or 1))
 
 
 def explain_gpu_failure(failure: BaseException) -> str | None:
@@ -84,12 +88,25 @@ def explain_gpu_failure(failure: BaseException) -> str | None:
     return _KERNEL_ADVICE if in_kernel or _KERNEL_FAILURE.search(text) else None
 
 
-def _replace_device_classes() -> None:
-    """Replace the classes that need an accelerator, and let optimizers be ``capturable`` on the CPU."""
-    vars(torch)["device"] = make_class_proxy(torch.device, create_device)
-    for name, recording in (("Stream", streams.Stream), ("Event", streams.Event)):
+def _redirect_streams(device: CudaDevice) -> None:
+    """Give a CUDA script recording streams and events under their device-independent names."""
+
+    def redirect(name: str, recording: type) -> None:
         original = getattr(torch, name)
-        setattr(torch, name, make_class_proxy(original, choose_by_caller(recording, original)))
+
+        def create(*args: Any, **kwargs: Any) -> Any:
+            device.translate(args[0] if args else kwargs.get("device"))
+            return (recording if device.used else original)(*args, **kwargs)
+
+        setattr(torch, name, make_class_proxy(original, choose_by_caller(create, original)))
+
+    redirect("Stream", streams.Stream)
+    redirect("Event", streams.Event)
+
+
+def _replace_device_classes() -> None:
+    """Let an index name a GPU, and let optimizers be ``capturable`` on the CPU."""
+    vars(torch)["device"] = make_class_proxy(torch.device, create_device)
     for name, module in sys.modules.copy().items():
         if name.startswith("torch.optim.") and "_get_capturable_supported_devices" in vars(module):
             vars(module)["_get_capturable_supported_devices"] = _list_capturable_devices

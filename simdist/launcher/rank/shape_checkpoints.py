@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 import torch
 
+from simdist.files.remote import is_url
 from simdist.launcher.file_protection.file_guard import FileGuard
 from simdist.launcher.file_protection.native_writers import guard_native_writers
 from simdist.launcher.file_protection.scratch import NO_WEIGHTS, Scratch, is_stand_in
@@ -78,7 +79,7 @@ def replace_checkpoints(context: RankContext) -> None:
     guard_native_writers(guard)
     _replace_serialization(context, guard)
     _skip_torchscript_files(guard)
-    _skip_distributed_checkpoints(context)
+    _skip_distributed_checkpoints(context, guard)
     with suppress(ImportError):
         _replace_safetensors(guard, Scratch(context.spec.scratch))
     # The threads in which transformers converts weights would not see the dispatch mode.
@@ -139,7 +140,7 @@ def _skip_torchscript_files(guard: FileGuard) -> None:
         setattr(torch._C.ScriptModule, name, skip)
 
 
-def _skip_distributed_checkpoints(context: RankContext) -> None:
+def _skip_distributed_checkpoints(context: RankContext, guard: FileGuard) -> None:
     """Make them do nothing, because their plans need every rank's shards."""
     from torch.distributed import checkpoint
 
@@ -147,13 +148,21 @@ def _skip_distributed_checkpoints(context: RankContext) -> None:
         context.notes.setdefault(_DISTRIBUTED_NOTE)
         return checkpoint.metadata.Metadata({})
 
+    def skip_saving(*args: Any, checkpoint_id: Any = None, storage_writer: Any = None, **kwargs: Any) -> Any:
+        # Trainers wait for the file that completes a checkpoint. It exists only during the launch.
+        folder = checkpoint_id or getattr(storage_writer, "path", None)
+        if folder and not is_url(str(folder)) and context.rank == 0:
+            os.makedirs(folder, exist_ok=True)
+            Path(guard.withhold(os.path.join(folder, ".metadata"))).write_text(NO_WEIGHTS)
+        return skip()
+
     def skip_in_background(*args: Any, **kwargs: Any) -> Future[Any]:
         future = Future[Any]()
-        future.set_result(skip())
+        future.set_result(skip_saving(*args, **kwargs))
         return future
 
-    replacements: dict[str, Any] = dict.fromkeys(("save", "save_state_dict", "load", "load_state_dict"), skip)
-    replacements["async_save"] = skip_in_background
+    replacements: dict[str, Any] = dict.fromkeys(("save_state_dict", "load", "load_state_dict"), skip)
+    replacements |= {"save": skip_saving, "async_save": skip_in_background}
     for module in (checkpoint, checkpoint.state_dict_saver, checkpoint.state_dict_loader):
         vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
 

@@ -59,7 +59,8 @@ def _normalize(layer: Any, input: Tensor) -> Tensor:
     x = (x - mean.view(shape)) * (variance + layer.eps).rsqrt().view(shape)
     x = x if layer.weight is None else x * layer.weight.view(shape)
     x = x if layer.bias is None else x + layer.bias.view(shape)
-    return x.to(input.dtype)
+    output: Tensor = x.to(input.dtype)
+    return output
 
 
 def allow_sync_batch_norm() -> None:

@@ -51,7 +51,7 @@ class TrafficCounter:
         self._totals = Traffic()
         self._hidden = NodeRanges()
         #: For the compiled kernel so far: by storage and offset, the bytes to write, which are 0 for an input.
-        self._fused = WeakKeyDictionary[UntypedStorage, dict[int, int]]()
+        self._fused = WeakKeyDictionary[UntypedStorage, dict[Any, int]]()
 
     def take(self) -> Traffic:
         """Return the totals since the last call."""
@@ -84,7 +84,7 @@ class TrafficCounter:
         elif not (is_fusible(op) and self._regions.is_active):
             self._add_eager(size := count_call_bytes(op, read, written), _is_in_pass(read))
             self._caveats.add_traffic(written[0], size)
-        elif not _is_in_pass(read):
+        elif not (self._regions.has_nodes or _is_in_pass(read)):
             self._add_fused(read, written)
 
     def add_kernel(self, size: int, inputs: Sequence[Tensor]) -> None:

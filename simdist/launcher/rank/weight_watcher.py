@@ -84,7 +84,10 @@ class WeightWatcher:
         if not self._is_armed:
             return False
         pairs = [(old, _read_versions(x)) for reference, old in self._versions if (x := reference()) is not None]
-        if any(old.weight != new.weight for old, new in pairs):
+        if not pairs:  # the script has dropped its model, so its last pass is taken to have ended like the others
+            found = self._updates > 0
+            self._is_armed = False
+        elif any(old.weight != new.weight for old, new in pairs):
             self._writes += 1
             self._is_armed = False
             found = not self.expects_optimizer or self._writes > _PATIENCE

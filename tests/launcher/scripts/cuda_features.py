@@ -1,5 +1,6 @@
 """Runs each check of the CUDA shim on 4 ranks, and writes its traceback or null to ``FOLDER/<rank>.json``."""
 
+import inspect
 import io
 import gc
 import json
@@ -15,6 +16,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed._shard import sharded_tensor
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
@@ -159,6 +161,36 @@ def check_wrappers_move_weights_and_inputs():
     for kind in ("cuda", "cpu"):
         x = distribute_tensor(torch.ones(4), init_device_mesh(kind, (4,)), [Shard(0)])
         assert x.device.type == x.full_tensor().device.type == kind
+
+
+def check_no_query_denies_the_gpu():
+    needs_driver = {"cudart", "current_blas_handle", "current_solver_handle", "graph_pool_handle"}
+    is_false = {"is_current_stream_capturing", "get_sync_debug_mode", "memory_snapshot"}
+    for name in sorted(set(torch.cuda.__all__) - needs_driver - {"max_memory_cached", "memory_cached"}):
+        function = getattr(torch.cuda, name)
+        if inspect.isfunction(function) and not name.startswith(("seed", "set_", "make_", "reset_")):
+            try:
+                inspect.signature(function).bind()
+            except TypeError:
+                continue
+            answer = function()
+            if name.startswith(("is_", "get_", "device_count")) and name not in is_false:
+                assert str(answer) not in ("None", "False", "0", "", "[]"), name
+    backends = torch.backends
+    assert int(torch.version.cuda.partition(".")[0]) >= 11
+    assert backends.cudnn.version() > 8000
+    assert backends.cuda.is_built() and backends.cudnn.is_available() and backends.cuda.is_flash_attention_available()
+    assert torch.get_device_module() is torch.cuda
+    torch.cuda.set_sync_debug_mode("warn")
+    assert torch.cuda.get_sync_debug_mode() == 1
+    assert torch.cuda.memory_stats_as_nested_dict()["reserved_bytes"]["all"]["current"] == torch.cuda.memory_reserved()
+
+
+def check_sharded_tensors_have_a_device():
+    shard = sharded_tensor.Shard.from_tensor_and_offsets(torch.ones(2, device="cuda"), [2 * RANK], RANK)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", FutureWarning)  # checkpoints of FSDP1 and Megatron-Core still use the class
+        assert sharded_tensor.init_from_local_shards([shard], 8).device.type in ("cpu", "cuda")
 
 
 def check_torchscript():
