@@ -31,7 +31,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-mutations test-torchtitan test-lowest fidelity fidelity-measure bench docs reference lint format clean
+.PHONY: help install install-runtime demo test test-slow test-all test-gpu test-mutations test-torchtitan test-launcher-versions test-lowest fidelity fidelity-measure bench docs reference lint format clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 20
@@ -83,6 +83,15 @@ TITAN := torchtitan==0.3.0 spmd_types==0.2.3 torch_checkpointing torchdata trito
 test-torchtitan: $(STAMP) ## train, save and resume with simdist.optim in torchtitan (Linux; not in CI)
 	test -d build/torchtitan || $(BIN)/python -m pip install --quiet --no-deps --target build/torchtitan $(TITAN)
 	PYTHONPATH="$(CURDIR)/build/torchtitan" $(BIN)/python -m pytest -n0 -m slow tests/optim/test_trainers.py -k torchtitan
+
+# The oldest and the newest release in simdist/launcher/torch_versions.py. Each takes about 5 GB.
+LAUNCHER_TORCH ?= $(shell $(BIN)/python -c 'from simdist.launcher.torch_versions import SUPPORTED_TORCH as V; print(V[0], V[-1])')
+
+test-launcher-versions: $(STAMP) ## run the launcher's tests on the oldest and newest torch that it accepts (not in CI)
+	for version in $(LAUNCHER_TORCH); do \
+		test -d build/torch-$$version || $(BIN)/python -m pip install --quiet --target build/torch-$$version "torch==$$version.*" || exit; \
+		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) tests/launcher || exit; \
+	done
 
 test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)
 	$(subst $(BIN),$(LOWEST)/bin,$(PYTEST)) -o filterwarnings= $(LOWEST_TESTS)

@@ -97,15 +97,21 @@ def compare_rows(folder: Path) -> Iterator[dict[str, Any]]:
             }
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path, help="where the launches are kept")
-    write_assets(folder := parser.parse_args().folder.absolute())
+def compare_torchtitan(folder: Path) -> list[dict[str, Any]]:
+    """Launch the rows that ``folder`` lacks, write errors.csv, and return its rows."""
+    write_assets(folder)
     rows = list(compare_rows(folder))
     with (HERE / "errors.csv").open("w", encoding="utf-8", newline="") as file:
         writer = csv.DictWriter(file, rows[0], lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, help="where the launches are kept")
+    compare_torchtitan(parser.parse_args().folder.absolute())
     print((HERE / "errors.csv").read_text(encoding="utf-8"))
 
 
