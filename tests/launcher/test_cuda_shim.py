@@ -54,10 +54,11 @@ def test_the_cuda_branch_records_the_same_steps_as_the_fallback_until_a_cuda_ker
     assert (count_cuda_notes(fallback), count_cuda_notes(shimmed)) == (0, 1)
     assert len(fallback.steps) == 3
     assert shimmed.steps.train_loss.equals(fallback.steps.train_loss)
-    # Only the CUDA branch copies its model to a device, which lengthens the first step.
+    # The first step differs, because the CUDA branch builds its model on the host and copies it.
     later = [run.steps.simulated_seconds.diff().tolist()[1:] for run in (shimmed, fallback)]
     assert later[0] == pytest.approx(later[1], rel=1e-9)
-    assert shimmed.ledger.equals(fallback.ledger)
+    times = ["start_seconds", "end_seconds"]
+    assert shimmed.ledger.drop(columns=times).equals(fallback.ledger.drop(columns=times))
 
 
 @pytest.mark.parametrize(

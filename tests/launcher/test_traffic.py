@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("warm_host")
 EXPECTED = {
     traffic.compress: (0, 5 * SIZE),
     traffic.select: (0, (32 + 64 + 32) + (2 * 32 + 64 + 32)),
-    traffic.write_only: (0, 5 * SIZE + 4),
+    traffic.write_only: (0, 6 * SIZE + 4),
     traffic.views: (0, 0),
     traffic.eager_pass: ((2 + 2 + 3) * SIZE, 0),
     traffic.compiled_pass: (0, 0),

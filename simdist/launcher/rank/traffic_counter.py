@@ -72,7 +72,7 @@ class TrafficCounter:
         if not written or written[0].is_meta:
             return
         if has_places and access.copies:
-            pairs = zip(read, written, strict=True)
+            pairs = zip(read, written, strict=False)  # the source may be a Python number
             if size := sum(count_bytes(to) for source, to in pairs if get_place(source).is_gpu != get_place(to).is_gpu):
                 self._totals.copied_bytes += size
                 return

@@ -21,6 +21,7 @@ def select(x, error, indices, *_):
 def write_only(x, error, *_):
     torch.zeros_like(x)
     error.copy_(x)
+    error.copy_(1)
     torch.add(x, x[:1].expand_as(x), out=error)
 
 
