@@ -9,6 +9,7 @@ from simdist.planner.memory import estimate_job_memory, resolve_frozen_dtype
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.units import format_size
+from simdist.workloads.transformers import Transformers
 
 #: The number of chunks that a search tries, which leaves about 3 % of the logits in memory.
 LOSS_CHUNKS = 32
@@ -53,6 +54,11 @@ def list_memory_notes(estimate: RunEstimate) -> list[str]:
     if memory.has_narrow_frozen_weights:
         dtype = str(resolve_frozen_dtype(scenario)).removeprefix("torch.")
         notes.append(f"frozen weights are counted in {dtype}, since the checkpoint's dtype is no wider")
+    elif _lacks_checkpoint_dtype(scenario):
+        notes.append(
+            "the model's config.json names no dtype, so its frozen weights are counted like trained ones; "
+            'if its checkpoint has 16 bits, add "dtype": "bfloat16" to that file'
+        )
     if memory.fits():
         return notes
     simulators = SimulatorCache()
@@ -62,3 +68,10 @@ def list_memory_notes(estimate: RunEstimate) -> list[str]:
             size = format_size(saved, digits=3)
             notes.append(f"{key}={str(value).lower()} would save {size} per GPU: {_SAVED[key]}")
     return notes
+
+
+def _lacks_checkpoint_dtype(scenario: Scenario) -> bool:
+    workload = scenario.workload
+    if not isinstance(workload, Transformers) or workload.lora is None:
+        return False
+    return getattr(workload.load_config(), "dtype", None) is None

@@ -87,7 +87,7 @@ def test_a_replica_is_split_across_sites_only_if_that_is_not_absurdly_slow(monke
     assert [one["mesh.shards"] for one in fit.rejected.values()] == ([] if is_offered else [2])
 
 
-@pytest.mark.parametrize(("stored", "size"), [("bfloat16", 2), ("float32", 4)])
+@pytest.mark.parametrize(("stored", "size"), [("bfloat16", 2), ("float32", 4), (None, 4)])
 def test_frozen_weights_count_in_the_dtype_of_the_checkpoint(tmp_path, stored, size):
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "vocab_size": 256, "dtype": stored}
@@ -95,7 +95,9 @@ def test_frozen_weights_count_in_the_dtype_of_the_checkpoint(tmp_path, stored, s
     estimate = plan_sites({"workload.lora": 4, "workload.context": 16}, 1, None, str(tmp_path))
     frozen = 2 * 256 * 64 + 4 * 64 * 64 + 3 * 64 * 128 + 3 * 64
     assert estimate.memory.held["parameters"] == size * frozen + 4 * (estimate.parameters - frozen)
-    assert any("bfloat16" in note for note in list_memory_notes(estimate)) == (size == 2)
+    notes = " ".join(list_memory_notes(estimate))
+    assert ("counted in bfloat16" in notes) == (size == 2)
+    assert ("config.json" in notes) == (stored is None)
 
 
 @pytest.mark.parametrize(
