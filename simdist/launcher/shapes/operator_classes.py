@@ -18,9 +18,9 @@ CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _WRAPPERS = ("c10d", "_c10d_functional", "_c10d_functional_autograd", "_dtensor", "fsdp")
 #: Operators that touch no data, although their schemas do not show it.
 _VIEWS = ("_unsafe_view", "unsafe_split", "unsafe_split_with_sizes", "set_", "is_same_size", "is_pinned", "is_set_to")
-#: Besides the pointwise ones, the operators that a compiler fuses with their neighbors.
+#: Besides the pointwise ones and the reductions, the operators that a compiler fuses with their neighbors.
 _FUSIBLE = (
-    *("_to_copy", "sum", "mean", "amax", "var_mean", "logsumexp", "gather", "cat", "stack", "gelu", "gelu_backward"),
+    *("_to_copy", "gather", "cat", "stack", "gelu", "gelu_backward"),
     *("_softmax", "_softmax_backward_data", "_log_softmax", "_log_softmax_backward_data", "silu_backward"),
     *("nll_loss_forward", "nll_loss_backward", "native_layer_norm", "native_layer_norm_backward"),
     *("slice_backward", "select_backward", "empty_like", "new_empty"),  # the last two are the stand-in of RMSNorm
@@ -53,7 +53,7 @@ def classify(op: Any) -> Kind:
 @cache
 def is_fusible(op: Any) -> bool:
     """Return whether compiled code can run an operator without storing its inputs and results."""
-    return torch.Tag.pointwise in op.tags or op._opname in _FUSIBLE
+    return torch.Tag.pointwise in op.tags or torch.Tag.reduction in op.tags or op._opname in _FUSIBLE
 
 
 @cache

@@ -38,7 +38,7 @@ def compiled_pass(x, error, indices, weight, *_):
 
 
 def compiled_update(x, error, *_):
-    torch.compile(lambda: error.add_(x.abs().sqrt() * x))()
+    torch.compile(lambda: error.add_(x.abs().max() * x))()
 
 
 def dropout(x, error, indices, weight, *_):
