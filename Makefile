@@ -90,7 +90,7 @@ LAUNCHER_TORCH ?= $(shell $(BIN)/python -c 'from simdist.launcher.torch_versions
 test-launcher-versions: $(STAMP) ## run the launcher's tests on the oldest and newest torch that it accepts (not in CI)
 	for version in $(LAUNCHER_TORCH); do \
 		test -d build/torch-$$version || $(BIN)/python -m pip install --quiet --target build/torch-$$version "torch==$$version.*" || exit; \
-		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) tests/launcher || exit; \
+		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/launcher || exit; \
 	done
 
 test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)

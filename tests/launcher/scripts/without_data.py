@@ -81,7 +81,8 @@ def change_files(state):
     torch.save(state, "draft")
     Path("draft").replace("old/replaced")
     save_file(state, "old/safetensors")
-    torch.jit.script(nn.Linear(2, 2)).save("old/scripted")
+    if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        torch.jit.script(nn.Linear(2, 2)).save("old/scripted")
     tarfile.open("old/archive", "w").close()
     dcp.save(state, checkpoint_id="old")
     for name in ("old/log", "new.log"):
