@@ -38,7 +38,7 @@ def prepare_speedrun(folder: Path) -> None:
     script = next(part for part in re.split(r"(?m)^={80,}\n", log) if part)
     # One record validates on hundreds of batches, and another has quotes in an f-string that need Python 3.12.
     script = script.replace("val_tokens : int = 10403840", "val_tokens : int = 163840")
-    script = re.sub(r'\{([^{}"\n]*)"(\w*)"([^{}"\n]*)\}', r"{\1'\2'\3}", script)
+    script = script.replace('("filename", "Unknown")', "('filename', 'Unknown')")
     _write(folder / "record.py", script.encode())
     header = np.zeros(256, np.int32)
     header[:3] = 20240520, 1, _TOKENS
