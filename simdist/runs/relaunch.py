@@ -12,6 +12,9 @@ from simdist.results.io.schemas import Environment, read_json
 from simdist.results.launched_scripts import format_words
 from simdist.scenario.launch_settings import LaunchSettings, ScriptSettings
 
+#: Launches in earlier run-folder formats left out most elementwise work, and all copies to the host.
+_FIRST_FORMAT_WITH_TRAFFIC = 5
+
 
 def describe_command(script: ScriptSettings) -> str:
     """Return the command that each rank runs, with its working directory."""
@@ -23,7 +26,7 @@ def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[
     """Check that the script named by a run folder or YAML file may run here.
 
     Args:
-        log: called with a remark if the script has changed since the saved run.
+        log: called with a remark if the script, or the work that a launch times, has changed since the saved run.
 
     Raises:
         InputError: if the active import policy blocks the script, or its directory does not exist.
@@ -37,6 +40,14 @@ def check_relaunch(source: str | Path, settings: LaunchSettings, log: Callable[[
             "directory: --set launch.directory=DIR"
         )
     saved = (Path(source) if Path(source).is_dir() else Path(source).parent) / "environment.json"
-    recorded = read_json(saved, Environment).get("script_sha256") if saved.is_file() else None
+    if not saved.is_file():
+        return
+    environment = read_json(saved, Environment)
+    if environment.get("format_version", 0) < _FIRST_FORMAT_WITH_TRAFFIC:
+        log(
+            "the saved launch left out most elementwise work and all copies to the host, so the new one's times "
+            "differ; `simdist retime` keeps the saved work"
+        )
+    recorded = environment.get("script_sha256")
     if recorded and file and file.is_file() and hashlib.sha256(file.read_bytes()).hexdigest() != recorded:
         log(f"{format_words([script.script])} differs from the script of the saved run, so results can differ")

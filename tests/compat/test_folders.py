@@ -215,13 +215,27 @@ def test_repeat_and_extend_sweep(cli, release, source):
 
 @pytest.mark.sample(1)
 @since_third_release
-@pytest.mark.parametrize("kind", [*SCHEDULE_RUNS, pytest.param("launch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", SCHEDULE_RUNS)
 def test_rerun_repeats_the_stored_results(cli, kind):
     cli(f"run {kind} --out=new")
     stored, new = simdist.load(kind), simdist.load("new")
     assert new.summary["ledger_sha256"] == stored.summary["ledger_sha256"]
     for column in ("train_loss", "simulated_seconds"):
         assert list(new.steps[column]) == pytest.approx(list(stored.steps[column]), rel=1e-5)
+
+
+@pytest.mark.slow
+@since_third_release
+def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
+    status, _, errors = call("run", "launch", "--out=new")
+    assert status == 0, errors
+    assert "elementwise work" in errors
+    stored = simdist.load("launch")
+    new = simdist.load("new")
+    assert new.summary["ledger_sha256"] == stored.summary["ledger_sha256"]
+    assert list(new.steps.train_loss) == pytest.approx(list(stored.steps.train_loss), rel=1e-5)
+    assert (new.steps.compute_seconds > stored.steps.compute_seconds).all()
+    assert "elementwise work" not in call("run", "new", "--out=newer")[2]
 
 
 @pytest.mark.slow

@@ -162,7 +162,7 @@ def test_a_launch_stores_the_scale_of_its_measured_step(tmp_path):
     )
     stored = json.loads((run.folder / "program.json").read_text())
     operators = [op["operators"] for wave in stored["waves"] for op in wave if op.get("purpose") == "forward"]
-    assert operators[0]["activations"] == 2 * 8192 * 4096
+    assert operators[0]["eager_calls"] == 2
 
 
 @pytest.mark.parametrize(
