@@ -31,6 +31,7 @@ class RecordingGroup(dist.ProcessGroup):
 
     def __init__(self, context: RankContext, members: tuple[int, ...], name: str, description: str, store: Any) -> None:
         # The stubs lack this two-argument constructor, which is the one for Python subclasses.
+        # torch's stubs lack the constructor that Python backends use.
         super().__init__(members.index(context.rank), len(members))  # type: ignore[call-arg]
         self._context = context
         #: Tells :mod:`simdist.optim` that gradients are equal on all ranks only because they have no real values.

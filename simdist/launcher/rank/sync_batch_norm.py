@@ -66,5 +66,6 @@ def _normalize(layer: Any, input: Tensor) -> Tensor:
 def allow_sync_batch_norm() -> None:
     """Let ``nn.SyncBatchNorm``, and DDP around it, accept CPU tensors."""
     # Both methods reject CPU tensors, and scripts use torch's classes directly, so they are replaced in place.
+    # mypy forbids replacing methods.
     nn.SyncBatchNorm.forward = _forward  # type: ignore[assignment]
     DistributedDataParallel._passing_sync_batchnorm_handle = lambda self, module: None  # type: ignore[method-assign]
