@@ -1,6 +1,6 @@
 """Write a snapshot of a release's modules, public names, signatures and class members.
 
-    python tests/compat/api_snapshot.py RELEASE_CHECKOUT > tests/compat/fixtures/RELEASE/api.json
+    python tests/compat/api_snapshot.py build/release > build/fixtures/COMMIT/api.json
 
 A name is public if a package's ``__init__`` exports it or the README, the docs or scenarios/ use it.
 """

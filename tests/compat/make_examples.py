@@ -1,10 +1,9 @@
 """Copy the examples that a release's docs offer, as a user would, and record their results under that release.
 
-    mkdir release && git archive COMMIT | tar -x -C release
-    PYTHONPATH=release python tests/compat/make_examples.py COMMIT
+    PYTHONPATH=build/release python tests/compat/make_examples.py build/fixtures/COMMIT
 
-This writes ``fixtures/COMMIT/examples`` and ``examples.json``. List an example that no release has yet under
-``unreleased``, and write it with ``PYTHONPATH=.``.
+This writes ``examples/`` and ``examples.json`` in that folder. List an example that no release has yet under
+``unreleased``, write it with ``PYTHONPATH=.``, and pack ``unreleased`` like a commit.
 """
 
 import importlib
@@ -157,14 +156,14 @@ EXAMPLES = {
 }
 
 
-def locate_copy(release, path):
-    return FIXTURES / release / "examples" / Path(path).name
+def locate_copy(fixtures, path):
+    return fixtures / "examples" / Path(path).name
 
 
-def measure(release, path, folder, **overrides):
-    """Train with the copy of an example, and return the results."""
-    file = locate_copy(release, path)
-    changes = EXAMPLES[release][path]
+def measure(fixtures, path, folder, **overrides):
+    """Train with the copy of an example in a release's folder of fixtures, and return the results."""
+    file = locate_copy(fixtures, path)
+    changes = EXAMPLES[fixtures.name][path]
     module = load_file(file)
     if changes == OWN_SCENARIO:
         settings = module.scenario().to_dict() | {"steps": 2, "engine": BASE["engine"]}
@@ -188,18 +187,18 @@ def copy_source(root, path):
     return re.sub(r"^@\w+\.register\(.*\)\n", "", source, flags=re.MULTILINE)
 
 
-def main(release):
+def main(fixtures):
     root = Path(simdist.__file__).parents[1]
     results = {}
-    for path in EXAMPLES[release]:
-        file = locate_copy(release, path)
+    for path in EXAMPLES[fixtures.name]:
+        file = locate_copy(fixtures, path)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(copy_source(root, path), "utf-8")
         with tempfile.TemporaryDirectory() as scratch:
-            results[path] = measure(release, path, Path(scratch, "run"))
+            results[path] = measure(fixtures, path, Path(scratch, "run"))
     lines = ",\n".join(f" {json.dumps(path)}: {json.dumps(results[path])}" for path in sorted(results))
-    (FIXTURES / release / "examples.json").write_text(f"{{\n{lines}\n}}\n")
+    (fixtures / "examples.json").write_text(f"{{\n{lines}\n}}\n")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(Path(sys.argv[1]).resolve())

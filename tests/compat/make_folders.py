@@ -1,7 +1,6 @@
-"""Write the finished folders in ``fixtures/RELEASE/folders`` with the code of a release.
+"""Write finished runs, plans and launches to ``folders/`` among a release's fixtures, with the code of that release.
 
-    mkdir release && git archive COMMIT | tar -x -C release
-    PYTHONPATH=release python tests/compat/make_folders.py COMMIT
+    PYTHONPATH=build/release python tests/compat/make_folders.py build/fixtures/COMMIT
 
 The tests import ``COMMANDS`` to repeat them with the current code. Releases are named by commit, oldest first.
 """
@@ -14,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-FIXTURES = Path(__file__).resolve().parent / "fixtures"
+MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
 RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83")
 SCENARIO = {
     "name": "tiny",
@@ -127,7 +126,7 @@ def write_inputs(folder):
     for name, text in TEXT_INPUTS.items():
         (folder / name).write_text(text)
     for name in MEASUREMENTS:
-        shutil.copy(FIXTURES.parents[1] / "calibration" / "data" / name, folder)
+        shutil.copy(MEASUREMENT_FOLDER / name, folder)
 
 
 def anonymize(file, scratch):
@@ -146,9 +145,10 @@ def anonymize(file, scratch):
     file.write_text(json.dumps(environment, indent=1) + "\n")
 
 
-def main(release):
+def main(fixtures):
+    release = fixtures.name
     cli = importlib.import_module("simdist.cli" if release == RELEASES[0] else "simdist.commands.cli")
-    target = FIXTURES / release / "folders"
+    target = fixtures / "folders"
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
         write_inputs(Path(scratch))
@@ -168,4 +168,4 @@ def main(release):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(Path(sys.argv[1]).resolve())

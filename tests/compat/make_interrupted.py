@@ -1,7 +1,6 @@
 """Write interrupted runs with an earlier version of simdist, and the losses that it reaches without interruption.
 
-    mkdir OLD && git archive COMMIT simdist | tar -x -C OLD
-    PYTHONPATH=OLD:. python tests/compat/make_interrupted.py tests/compat/fixtures/COMMIT/interrupted [CASE ...]
+    PYTHONPATH=build/release:. python tests/compat/make_interrupted.py build/fixtures/COMMIT [CASE ...]
 
 Without cases, this writes every one that the version supports. In the cases for the oldest formats, gradients have no
 noise except on text, so that losses do not depend on how a version draws batches.
@@ -161,10 +160,10 @@ def write_case(folder, settings):
         (folder / name).unlink(missing_ok=True)
 
 
-def main(out, *names):
+def main(fixtures, *names):
     for name in names or CASES:
         try:
-            write_case(Path(out, name), CASES[name])
+            write_case(Path(fixtures, "interrupted", name), CASES[name])
         except InputError as error:
             if names:
                 raise

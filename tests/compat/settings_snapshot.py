@@ -1,8 +1,8 @@
 """Print the settings keys, defaults, registered names and command-line flags of the importable simdist as JSON.
 
-To add a release, run this from its source folder:
+    PYTHONPATH=build/release python tests/compat/settings_snapshot.py > build/fixtures/COMMIT/settings.json
 
-    PYTHONPATH=. python PATH/TO/settings_snapshot.py > PATH/TO/fixtures/RELEASE/settings.json
+Keys are listed by registered name or key path, so a class may be renamed.
 """
 
 import importlib

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import shutil
-from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -14,12 +13,12 @@ from simdist.errors import InputError
 from simdist.results.io.checkpoints import FORMAT
 from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
+from tests.compat.archives import FIXTURES, locate_fixtures
 from tests.compat.make_folders import SCHEDULE_RUNS
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
 
-FIXTURES = Path(__file__).with_name("fixtures")
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
 LATER_RELEASES = ("02774dd4", "f1ff3b83")
 CHECKPOINTED = [
@@ -43,7 +42,7 @@ CHECKPOINTED = [
 
 def copy_run(case, parent):
     commit, name = case.split("/")
-    return shutil.copytree(FIXTURES / commit / "interrupted" / name, parent / name)
+    return shutil.copytree(locate_fixtures(commit) / "interrupted" / name, parent / name)
 
 
 def read_json(path):

@@ -13,7 +13,8 @@ from simdist.errors import InputError
 from simdist.program import MeshShape
 from simdist.registry import load_file
 from simdist.schedules.decentralized.gossip import GossipProgram
-from tests.compat.make_examples import EXAMPLES, FIXTURES, locate_copy, measure
+from tests.compat.archives import locate_fixtures
+from tests.compat.make_examples import EXAMPLES, locate_copy, measure
 from tests.compat.test_public_api import DOCUMENTED, ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore:simdist.:DeprecationWarning", "ignore:simdist.:FutureWarning")
@@ -85,8 +86,9 @@ def list_copies():
 
 @pytest.mark.parametrize("release", EXAMPLES)
 def test_every_copy_imports(release):
-    copies = {locate_copy(release, path) for path in EXAMPLES[release]}
-    assert copies == set((FIXTURES / release / "examples").glob("*.py"))
+    fixtures = locate_fixtures(release)
+    copies = {locate_copy(fixtures, path) for path in EXAMPLES[release]}
+    assert copies == set((fixtures / "examples").glob("*.py"))
     for file in copies:
         load_file(file)
 
@@ -94,10 +96,11 @@ def test_every_copy_imports(release):
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(("release", "path"), list_copies())
 def test_copy_reproduces_its_release(release, path, tmp_path):
-    expected = json.loads((FIXTURES / release / "examples.json").read_text())[path]
-    result = measure(release, path, tmp_path / "run")
+    fixtures = locate_fixtures(release)
+    expected = json.loads((fixtures / "examples.json").read_text())[path]
+    result = measure(fixtures, path, tmp_path / "run")
     if (release, path) == ("b096ffa", "scenarios/custom_model.py"):  # numerics revision 2 draws other batches
-        expected |= json.loads((FIXTURES / "2592e72/examples.json").read_text())[path]
+        expected |= json.loads((locate_fixtures("2592e72") / "examples.json").read_text())[path]
     if path in MACHINE_DEPENDENT:
         expected |= {key: result[key] for key in ("final_train_loss", "final_val_loss")}
     assert result == pytest.approx(expected, rel=1e-5)
@@ -116,11 +119,11 @@ def test_copy_reproduces_its_release(release, path, tmp_path):
 )
 def test_copy_rejects_what_its_release_rejected(path, changes, named, tmp_path):
     with pytest.raises(InputError, match=named):
-        measure("57853e25", f"simdist/schedules/{path}", tmp_path / "run", **changes)
+        measure(locate_fixtures("57853e25"), f"simdist/schedules/{path}", tmp_path / "run", **changes)
 
 
 def test_copied_server_averages_its_workers_buffers():
-    copy = load_file(locate_copy("57853e25", "async_server.py"))
+    copy = load_file(locate_copy(locate_fixtures("57853e25"), "async_server.py"))
     pushed = {
         sender: {"mean": torch.tensor(x), "count": torch.tensor(int(x))} for sender, x in (("1", 1.0), ("2", 3.0))
     }

@@ -1,18 +1,17 @@
 """User extensions written for each release give the results that the release gave."""
 
 import json
-from pathlib import Path
 
 import pytest
 
 import simdist
 from simdist.errors import InputError
 from simdist.registry import load_file
+from tests.compat.archives import find_in_releases, locate_fixtures
 
-FIXTURES = Path(__file__).parent / "fixtures"
 EXPECTED = {
-    (file.parent.name, case): result
-    for file in sorted(FIXTURES.glob("*/extensions.json"))
+    (release, case): result
+    for release, file in find_in_releases("extensions.json").items()
     for case, result in json.loads(file.read_text()).items()
 }
 
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:simdist.:DeprecationWarning", "i
 
 
 def load_extensions(release="b096ffa"):
-    return load_file(FIXTURES / release / "extensions.py")
+    return load_file(locate_fixtures(release) / "extensions.py")
 
 
 @pytest.mark.sample(1)

@@ -17,9 +17,9 @@ from simdist.results.numerics import NUMERICS_REVISION, NumericsWarning, infer_r
 from simdist.results.reporting.headline import state_conclusion
 from simdist.runs.reruns import keep_stored_speeds
 from simdist.scenario.overrides import override
+from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     COMMANDS,
-    FIXTURES,
     RETIMED,
     SCENARIO,
     SCHEDULE_RUNS,
@@ -39,7 +39,7 @@ LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 FOLDERS = [
     (release, path.name)
     for release in REVISIONS
-    for path in sorted((FIXTURES / release / "folders").iterdir())
+    for path in sorted((locate_fixtures(release) / "folders").iterdir())
     if any(path.glob("**/steps.parquet"))
 ]
 each_release = pytest.mark.parametrize("release", REVISIONS)
@@ -52,7 +52,7 @@ fifth_release = pytest.mark.parametrize("release", ["f1ff3b83"])
 @pytest.fixture
 def cli(call, release, tmp_path):
     """Run a command that must succeed in a copy of a release's folders, and return its JSON output."""
-    shutil.copytree(FIXTURES / release / "folders", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(locate_fixtures(release) / "folders", tmp_path, dirs_exist_ok=True)
     write_inputs(tmp_path)
 
     def run(command):
@@ -123,7 +123,7 @@ def test_retiming_repeats_the_stored_times_of_gpus(cli, kind):
 @pytest.mark.slow
 @fifth_release
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
-    stored = FIXTURES / release / "folders"
+    stored = locate_fixtures(release) / "folders"
     before = snapshot("ranks", "rank=*/**/*")
     with pytest.warns(NumericsWarning, match="pad a stack"):
         cli(COMMANDS["ranks"])
@@ -363,7 +363,7 @@ def test_only_pooled_blocks_differ_from_the_third_release(scenario, affected):
 
 @pytest.mark.slow
 def test_resumed_runs_of_an_earlier_release_still_decide_the_speeds_of_their_folder(tmp_path):
-    shutil.copytree(FIXTURES / "02774dd4/interrupted/demo-ddp", tmp_path / "run")
+    shutil.copytree(locate_fixtures("02774dd4") / "interrupted/demo-ddp", tmp_path / "run")
     resumed = simdist.resume(tmp_path / "run", progress=False).scenario
     base = override(resumed, {"compute.software": "fused"})
     assert keep_stored_speeds(base, tmp_path / "run", print).compute.software is None

@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from simdist.registry import load_file
-from tests.compat.make_folders import FIXTURES
+from tests.compat.archives import locate_fixtures
 from tests.optim.torchrun import run_torchrun
 
 pytestmark = pytest.mark.slow
 
-SCRIPT = FIXTURES / "f1ff3b83/optimizer_checkpoints.py"
+SCRIPT = locate_fixtures("f1ff3b83") / "optimizer_checkpoints.py"
 
 
 @pytest.mark.parametrize("ranks", [2, 4])

@@ -1,13 +1,13 @@
 """Scripts that use ``simdist.optim`` as release 0.2.0 allowed reach the loss that they reached there."""
 
 import json
-from pathlib import Path
 
 import pytest
 
 from simdist.registry import load_file
+from tests.compat.archives import locate_fixtures
 
-SCRIPTS = Path(__file__).parent / "fixtures/57853e25/optimizer_scripts.py"
+SCRIPTS = locate_fixtures("57853e25") / "optimizer_scripts.py"
 EXPECTED = json.loads(SCRIPTS.with_suffix(".json").read_text())
 
 

@@ -19,6 +19,7 @@ from simdist.schedules import AsyncServer, EveryStep, Job, LearningRate
 from simdist.timing.overlap import FSDP
 from simdist.workloads import Teacher, Unit
 from tests.compat.api_snapshot import describe, find_imports
+from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import RELEASES
 
 ROOT = Path(__file__).parents[2]
@@ -51,7 +52,7 @@ def test_signature_comparison():
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_api(release):
     broken = []
-    for key, old in json.loads((ROOT / "tests/compat/fixtures" / release / "api.json").read_text()).items():
+    for key, old in json.loads((locate_fixtures(release) / "api.json").read_text()).items():
         path, _, name = key.partition(":")
         try:
             module = importlib.import_module(path)
@@ -78,7 +79,7 @@ def test_job_accepts_the_fields_that_became_transforms():
     assert job.transforms == (job.gradient_rule, job.privacy) == (sam, privacy)
     assert replace(job, privacy=None).transforms == (sam,)
     assert replace(job, gradient_rule=SharpnessAware(2)).transforms == (privacy, SharpnessAware(2))
-    released = json.loads((ROOT / "tests/compat/fixtures/57853e25/api.json").read_text())["simdist.schedules:Job"]
+    released = json.loads((locate_fixtures("57853e25") / "api.json").read_text())["simdist.schedules:Job"]
     arguments = {name: getattr(job, name) for name in released["__init__"].replace("=", "").split()[1:]}
     assert Job(*arguments.values()) == Job(**arguments) == job
 

@@ -1,7 +1,6 @@
 """Keys, defaults, names, flags and output fields of every release keep working."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -19,11 +18,11 @@ from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.loading import load, load_sweep, override, read_data
 from simdist.timing.compute.profiles import read_profile
 from simdist.timing.compute.roofline import ComputeModel
+from tests.compat.archives import find_in_releases, locate_fixtures
 from tests.compat.settings_snapshot import REQUIRED, find_settings, import_modules, take_snapshot
 
-FIXTURES = Path(__file__).parent / "fixtures"
-RELEASES = {file.parent.name: json.loads(file.read_text()) for file in sorted(FIXTURES.glob("*/settings.json"))}
-SAVED = str(FIXTURES / "b096ffa" / "saved_dion.yaml")  # the scenario.yaml of a run of that release
+RELEASES = {release: json.loads(file.read_text()) for release, file in find_in_releases("settings.json").items()}
+SAVED = str(locate_fixtures("b096ffa") / "saved_dion.yaml")  # the scenario.yaml of a run of that release
 BASE = {
     "steps": 1,
     "workload": {"name": "teacher"},

@@ -16,8 +16,9 @@ from simdist.runs.resume import resume, resume_locked
 from simdist.runs.sweep.runner import diff_saved_scenario
 from simdist.scenario.loading import load_scenario
 from tests.compat import test_checkpoints
+from tests.compat.archives import FIXTURES
 from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT, MODELS, RESOLVED_DIFFERENTLY
-from tests.compat.test_checkpoints import FIXTURES, assert_original_losses, read_json
+from tests.compat.test_checkpoints import assert_original_losses, read_json
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.results.numerics.NumericsWarning")]
 
