@@ -147,11 +147,17 @@ EXAMPLES = {
         "simdist/workloads/decoder.py": SPLIT_DECODER,
     },
     "02774dd4": FOURTH_GUIDES,
-    # The other examples of this release are the same files as in the previous one.
+    # The other examples of each later release are the same files as in the previous one.
     "f1ff3b83": {
         path: FOURTH_GUIDES[path]
         for path in FOURTH_GUIDES
         if Path(path).stem in ("module_task", "async_server", "gossip", "orth_dion", "decoder_task")
+    },
+    "916efbae": {
+        path: FOURTH_GUIDES[path]
+        for path in FOURTH_GUIDES
+        if path in CUSTOM_SCENARIOS
+        or Path(path).stem in ("module_task", "async_server", "orth_dion", "decoder_task", "saf_mesa", "fsgld")
     },
 }
 

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 MEASUREMENT_FOLDER = Path(__file__).resolve().parents[1] / "calibration" / "data"
-RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83")
+RELEASES = ("b096ffa", "2592e72", "57853e25", "02774dd4", "f1ff3b83", "916efbae")
 SCENARIO = {
     "name": "tiny",
     "steps": 2,
@@ -113,9 +113,18 @@ COMMANDS = {
     **{f"ranks_retiming_{index}": f"retime ranks {options}" for index, options in enumerate(SWEEP_RETIMINGS)},
     "sites_launch": f"launch --workers=4 {SITES} --out=sites_launch train.py",
     "zero": f"plan model.yaml {SITES} --set=mesh.sharding=gradients --set=accumulate=2 --out=zero",
+    "dataflow": "run model.yaml --quiet --set=mesh.replicas=2 --set=mesh.one_hop=true --set=overlap.policy=dataflow "
+    "--set=compute.device=h100 --out=dataflow",
+    "dataflow_retiming": "retime dataflow --over=network.bandwidth=10Mbit/s",
 }
 #: The first command that a release lacks; it lacks the later ones too.
-FIRST_MISSING = {"b096ffa": "study", "2592e72": "pipeline", "57853e25": "imported", "02774dd4": "ranks"}
+FIRST_MISSING = {
+    "b096ffa": "study",
+    "2592e72": "pipeline",
+    "57853e25": "imported",
+    "02774dd4": "ranks",
+    "f1ff3b83": "dataflow",
+}
 OMITTED = ("figures", "analysis", "report.html", "trace.json", ".lock", "*.png", "*.svg", "*.pdf")
 TEXT_INPUTS = {"train.py": SCRIPT, "curve.csv": CURVE}
 

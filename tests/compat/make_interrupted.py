@@ -19,9 +19,10 @@ import pandas as pd
 
 import simdist
 from simdist.errors import InputError
-from tests.compat.make_folders import SCHEDULE_RUNS
+from tests.compat.make_folders import SCHEDULE_RUNS, anonymize
 
 INTERRUPT_AT = 3
+TOTALS = ("steps", "sent_bytes_total", "simulated_seconds")
 BASE = {
     "steps": 7,
     "workload": {"name": "teacher", "rows": 12, "columns": 8, "noise": 0.0, "heterogeneity": 0.1},
@@ -44,9 +45,9 @@ MESHES = {"ddp": {"replicas": 2}, "fsdp": {"shards": 2}}
 TEXT = {"name": "byte_gpt", "width": 4, "heads": 1, "depth": 1, "context": 4, "batch": 2, "validation_batches": 1} | {
     "corpus": "file:tests/compat/fixtures/corpus"
 }
+MODULE_NAMES = {"model": "Model", "loss": "compute_loss", "dataset": "make_dataset"}
 MODULE = {"name": "module", "batch": 2, "validation_batches": 1} | {
-    key: f"tests.compat.reordered_model:{name}"
-    for key, name in {"model": "Model", "loss": "compute_loss", "dataset": "make_dataset"}.items()
+    key: f"tests.compat.reordered_model:{name}" for key, name in MODULE_NAMES.items()
 }
 LANGUAGE_MODEL = {"name": "transformers", "context": 4, "batch": 2, "validation_batches": 1, "corpus": TEXT["corpus"]}
 GPT_NEOX = LANGUAGE_MODEL | {
@@ -90,6 +91,16 @@ RECIPE = {
     # Rounding differences between processors are then too small to change a quantized value.
     "dtype": "float64",
 }
+#: Each of two actors writes the state of one replica. They share the files of the table, and have their own residuals.
+RAY_DATAFLOW = {
+    "steps": 9,  # actors run ahead of the driver, so the checkpoint is of step 5
+    "workload": MODULE | {key: f"tests.compat.table_model:{name}" for key, name in MODULE_NAMES.items()},
+    "optimizer": {"name": "orth_dion", "lr": 0.02, "rank": 1},
+    "mesh": {"replicas": 2, "shards": 2, "one_hop": True},
+    "overlap": {"policy": "dataflow", "buckets": 2},
+    "engine": {"name": "ray", "actors": 2},
+    "dtype": "float64",
+}
 CASES = {
     **{
         f"{name.rpartition(':')[2]}-{kind}": {"optimizer": {"name": name, "lr": 0.02, **keys}, "mesh": mesh}
@@ -115,6 +126,7 @@ CASES = {
     **{name: {"workload": workload, "mesh": {"replicas": 1}} for name, workload in RESOLVED_DIFFERENTLY.items()},
     "lora-chat": {"workload": LORA, "schedule": {"name": "diloco", "every": 2}},
     "zero1-recipe": RECIPE | {"mesh": {"replicas": 2, "shards": 2, "sharding": "optimizer"}},
+    "ray-dataflow": RAY_DATAFLOW,
     "stacked": {"engine": {"name": "stacked"}, "mesh": {"replicas": 2, "shards": 2}},
     "diloco": {"schedule": {"name": "diloco", "every": 2}},
     "sparseloco": {"schedule": {"name": "sparseloco", "every": 2}},
@@ -126,13 +138,17 @@ CASES = {
 
 
 def write_case(folder, settings):
-    """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``."""
+    """Write one interrupted run, with the uninterrupted run's training losses in ``losses.json``.
+
+    ``totals.json`` has that run's bytes and simulated time.
+    """
     from simdist.results.recorder import Recorder  # its path in the releases
 
     nested = Path(simdist.__file__).with_name("runs").is_dir()
     run = importlib.import_module("simdist.runs.running" if nested else "simdist.running").run
     scenario = simdist.Scenario.from_dict({**BASE, **settings})
     losses = pd.read_parquet(run(scenario, folder, False) / "steps.parquet").train_loss.tolist()
+    totals = json.loads((folder / "summary.json").read_text())
     shutil.rmtree(folder)
     record_step = Recorder.step
 
@@ -144,18 +160,17 @@ def write_case(folder, settings):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with (
         patch.object(Recorder, "step", interrupt),
-        patch("platform.node", lambda: "host"),
-        patch("socket.gethostname", lambda: "host"),
-        patch("platform.platform", lambda: "Linux"),
         patch("sys.argv", ["make_interrupted.py"]),
         suppress(KeyboardInterrupt),
     ):
         run(scenario, folder, False)
     (folder / "losses.json").write_text(json.dumps(losses) + "\n")
+    (folder / "totals.json").write_text(json.dumps({key: totals[key] for key in TOTALS}) + "\n")
     summary = folder / "summary.json"
     summary.write_text(summary.read_text().replace(str(folder.resolve()), folder.name))
     for path in (*folder.rglob("*.json"), folder / "scenario.yaml"):
         path.write_text(path.read_text().replace(f"file:{Path.cwd()}/", "file:").replace(f"{Path.cwd()}/", "./"))
+    anonymize(folder / "environment.json", str(Path.cwd()))
     for name in ("trace.json", ".lock"):
         (folder / name).unlink(missing_ok=True)
 

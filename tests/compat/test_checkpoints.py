@@ -20,7 +20,7 @@ from tests.compat.make_interrupted import BASE, CASES, INTERRUPT_AT
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated:FutureWarning")
 
 CHECKPOINT = f"checkpoints/step-{INTERRUPT_AT:08d}"
-LATER_RELEASES = ("02774dd4", "f1ff3b83")
+LATER_RELEASES = ("02774dd4", "f1ff3b83", "916efbae")
 CHECKPOINTED = [
     "b096ffa/dion-ddp",
     "b096ffa/module-adamw",
@@ -89,8 +89,10 @@ def test_resume_on_another_mesh(case, changes, tmp_path):
     assert_original_losses(run)
 
 
-def test_zero1_run_resumes_with_the_residuals_of_its_recipe(tmp_path, monkeypatch):
-    run = copy_run("f1ff3b83/zero1-recipe", tmp_path)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae"])
+def test_zero1_run_resumes_with_the_residuals_of_its_recipe(release, tmp_path, monkeypatch):
+    run = copy_run(f"{release}/zero1-recipe", tmp_path)
     shutil.copytree(FIXTURES / "corpus", tmp_path / "tests/compat/fixtures/corpus")
     monkeypatch.chdir(tmp_path)
     before = pd.read_parquet(run / CHECKPOINT / "steps.parquet")

@@ -20,6 +20,7 @@ from simdist.scenario.overrides import override
 from tests.compat.archives import locate_fixtures
 from tests.compat.make_folders import (
     COMMANDS,
+    RELEASES,
     RETIMED,
     SCENARIO,
     SCHEDULE_RUNS,
@@ -30,11 +31,12 @@ from tests.compat.make_folders import (
 from tests.runs import resumed_runs
 
 call = resumed_runs.call
-REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5}
-FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4}
+REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5, "916efbae": 6}
+FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5}
 #: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
 CORRECTED_DEFAULTS = {release: {"compute.software": [None, "fused"]} for release in REVISIONS}
 CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 2]}
+CORRECTED_DEFAULTS["916efbae"] = {}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 FOLDERS = [
     (release, path.name)
@@ -44,9 +46,10 @@ FOLDERS = [
 ]
 each_release = pytest.mark.parametrize("release", REVISIONS)
 second_release = pytest.mark.parametrize("release", ["2592e72"])
-since_third_release = pytest.mark.parametrize("release", ["57853e25", "02774dd4", "f1ff3b83"])
-since_fourth_release = pytest.mark.parametrize("release", ["02774dd4", "f1ff3b83"])
-fifth_release = pytest.mark.parametrize("release", ["f1ff3b83"])
+since_third_release = pytest.mark.parametrize("release", RELEASES[2:])
+since_fourth_release = pytest.mark.parametrize("release", RELEASES[3:])
+since_fifth_release = pytest.mark.parametrize("release", RELEASES[4:])
+since_sixth_release = pytest.mark.parametrize("release", RELEASES[5:])
 
 
 @pytest.fixture
@@ -113,19 +116,27 @@ def test_retiming_repeats_the_stored_times(cli, kind):
 
 
 @pytest.mark.sample(1)
-@fifth_release
+@since_fifth_release
 @pytest.mark.parametrize("kind", ["zero", "sites_launch", "ranks/rank=2"])
 def test_retiming_repeats_the_stored_times_of_gpus(cli, kind):
     cli(f"retime {kind} --over=network.bandwidth=1Gbit/s --out=new")
     assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path(kind))
 
 
+@since_sixth_release
+def test_retiming_repeats_the_stored_overlap_of_dataflow(cli):
+    assert simdist.load("dataflow").summary["hidden_comm_seconds_per_step"] > 0
+    cli("retime dataflow --over=network.bandwidth=1Gbit/s,10Mbit/s --out=new")
+    assert_same_timing(Path("new/bandwidth=1Gbit-s"), Path("dataflow"))
+    assert_same_timing(Path("new/bandwidth=10Mbit-s"), Path("dataflow/retimed/bandwidth=10Mbit-s"))
+
+
 @pytest.mark.slow
-@fifth_release
+@since_fifth_release
 def test_retimed_sweep_keeps_and_repeats_its_retimings(cli, release):
     stored = locate_fixtures(release) / "folders"
     before = snapshot("ranks", "rank=*/**/*")
-    with pytest.warns(NumericsWarning, match="pad a stack"):
+    with pytest.warns(NumericsWarning, match="pad a stack") if release == "f1ff3b83" else nullcontext():
         cli(COMMANDS["ranks"])
     assert Path(cli("report ranks")["report"]).is_file()
     assert before.items() <= snapshot("ranks").items()
@@ -202,7 +213,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    assert simdist.load("sweep/seed=2").scenario.compute.software == ("fused" if release == "f1ff3b83" else None)
+    assert simdist.load("sweep/seed=2").scenario.compute.software == ("fused" if release in RELEASES[4:] else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]
@@ -225,7 +236,19 @@ def test_rerun_repeats_the_stored_results(cli, kind):
 
 
 @pytest.mark.slow
-@since_third_release
+@since_sixth_release
+def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
+    status, _, errors = call("run", "launch", "--out=new")
+    assert status == 0, errors
+    assert "elementwise work" not in errors
+    assert list(simdist.load("new").steps.train_loss) == pytest.approx(
+        list(simdist.load("launch").steps.train_loss), rel=1e-5
+    )
+    assert_same_timing(Path("new"), Path("launch"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", RELEASES[2:5])
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors
@@ -251,6 +274,33 @@ def test_ranked_plan_is_planned_again_with_the_stored_results(cli, release, kind
             assert 0.99 * method["step_seconds"] < plan["step_seconds"] < method["step_seconds"]
         else:
             assert plan["step_seconds"] == pytest.approx(method["step_seconds"])
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive(keep=["ranking"])
+@since_sixth_release
+@pytest.mark.parametrize("kind", ["ranking", "unequal"])
+def test_saved_ranking_is_planned_again_with_the_stored_batches_and_bytes(cli, kind):
+    rows = json.loads(Path(kind, "plan.json").read_text())["methods"]
+    plans = cli(f"plan {kind}")["plans"]
+    for plan, row in zip(plans.values(), rows, strict=True):
+        assert plan["workers"] == row["workers"]
+        assert plan["global_batch"] == row["global_batch"]
+        # The mean of steps that differ, as in a warm-up or a period, depends on which steps a plan covers.
+        if row["schedule"] == "every_step" and "PowerSGD" not in row["method"]:
+            assert plan["bottleneck_bytes_per_step"] == row["bottleneck_bytes_per_step"], row["method"]
+
+
+@pytest.mark.slow
+@since_sixth_release
+def test_new_ranking_has_the_rows_and_fields_of_a_saved_one(cli):
+    cli(COMMANDS["ranking"].replace("--out=", "--out=new_"))
+    stored = json.loads(Path("ranking/plan.json").read_text())
+    new = json.loads(Path("new_ranking/plan.json").read_text())
+    assert stored.keys() <= new.keys()
+    rows = {row["method"]: row for row in new["methods"]}
+    for row in stored["methods"]:
+        assert row.keys() <= rows[row["method"]].keys()
 
 
 @pytest.mark.sample(1)
@@ -289,6 +339,7 @@ def rename_methods():
         ("57853e25", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("02774dd4", ["Orth-Dion", "Orth-Dion (momentum)"]),
         ("f1ff3b83", ["Orth-Dion", "Orth-Dion (momentum)"]),
+        ("916efbae", ["Orth-Dion", "Orth-Dion (momentum)"]),
     ],
 )
 def test_repeat_and_extend_study(cli, labels):

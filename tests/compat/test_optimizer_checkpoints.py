@@ -1,4 +1,4 @@
-"""Checkpoints that ``simdist.optim`` saved on two replicas in release 0.4.0 continue to the same parameters."""
+"""Checkpoints that ``simdist.optim`` saved in each release since 0.4.0 continue to the same parameters."""
 
 import json
 import shutil
@@ -11,14 +11,14 @@ from tests.optim.torchrun import run_torchrun
 
 pytestmark = pytest.mark.slow
 
-SCRIPT = locate_fixtures("f1ff3b83") / "optimizer_checkpoints.py"
 
-
+@pytest.mark.parametrize("release", ["f1ff3b83", "916efbae"])
 @pytest.mark.parametrize("ranks", [2, 4])
-def test_every_form_continues_to_the_released_parameters(ranks, tmp_path):
-    folder = shutil.copytree(SCRIPT.with_suffix(""), tmp_path / "checkpoints")
-    run_torchrun(ranks, str(SCRIPT), "resume", folder)
-    for name, (_, forms) in load_file(SCRIPT).CASES[ranks].items():
+def test_every_form_continues_to_the_released_parameters(ranks, release, tmp_path):
+    script = locate_fixtures(release) / "optimizer_checkpoints.py"
+    folder = shutil.copytree(script.with_suffix(""), tmp_path / "checkpoints")
+    run_torchrun(ranks, str(script), "resume", folder)
+    for name, (_, forms) in load_file(script).CASES[ranks].items():
         expected = json.loads((folder / name / "expected.json").read_text())
         resumed = json.loads((folder / name / "resumed.json").read_text())
         for form in forms:

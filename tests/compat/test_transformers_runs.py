@@ -24,7 +24,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::simdist.resu
 
 FOLDER_RUNS = [
     *(f"2592e72/{name}" for name in RESOLVED_DIFFERENTLY),
-    *("57853e25/folder-width", "57853e25/folder-window", "02774dd4/folder-width", "f1ff3b83/folder-width"),
+    *("57853e25/folder-width", "57853e25/folder-window"),
+    *(f"{release}/folder-width" for release in test_checkpoints.LATER_RELEASES),
 ]
 
 

@@ -1,0 +1,49 @@
+"""A Ray run with ``overlap.policy: dataflow`` resumes from the files that its actors wrote in release 0.5.0."""
+
+import pytest
+
+import simdist
+from tests.compat.test_checkpoints import copy_run, read_files, read_json
+
+CHECKPOINT = "checkpoints/step-00000005"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return copy_run("916efbae/ray-dataflow", tmp_path)
+
+
+def test_actors_have_their_own_files_and_share_the_large_tensors(folder):
+    manifest = read_json(folder / CHECKPOINT / "manifest.json")
+    assert manifest["format"] == 5
+    assert manifest["workers"] == [[0, 2], [2, 4]]
+    first, second = ({name for _, name in parts} for parts in manifest["parts"])
+    assert first == second != set()
+    assert simdist.load(folder).parameters["table.weight"].count_nonzero() > 0
+
+
+def assert_resumes_to_the_uninterrupted_results(folder, settings):
+    stored = simdist.load(folder).steps
+    files = read_files(folder / CHECKPOINT)
+    run = simdist.resume(folder, settings=settings, progress=False)
+    # Steps that were trained again would have new wall times.
+    assert run.steps[stored.columns][: len(stored)].equals(stored)
+    assert read_files(folder / CHECKPOINT) == files
+    # The run is in float64, and a lost residual changes its losses only slightly.
+    assert list(run.steps.train_loss) == pytest.approx(read_json(folder / "losses.json"), rel=1e-9)
+    totals = read_json(folder / "totals.json")
+    [retimed] = run.retime(bandwidth="1Gbit/s")
+    for summary in (run.summary, retimed.summary):
+        assert {key: summary[key] for key in totals} == pytest.approx(totals, rel=1e-9)
+        assert summary["hidden_comm_seconds_per_step"] > 0
+
+
+def test_resume_in_one_process(folder):
+    assert_resumes_to_the_uninterrupted_results(folder, {"engine": {"name": "inline"}})
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_actors")
+def test_resume_on_actors(folder):
+    assert_resumes_to_the_uninterrupted_results(folder, {})
+    assert simdist.load(folder).summary["engine"] == "ray"
