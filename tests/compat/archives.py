@@ -7,17 +7,18 @@ The other files in ``fixtures/`` are inputs that stored runs of several releases
 """
 
 import argparse
-import atexit
 import io
-import shutil
 import tarfile
 import tempfile
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
 DRAFTS = FIXTURES.parents[2] / "build" / "fixtures"
 SUFFIX = ".tar.xz"
+#: The temporary folders of this process, which ``conftest.py`` removes.
+UNPACKED = ExitStack()
 
 
 def list_releases() -> list[str]:
@@ -63,8 +64,7 @@ def locate_fixtures(release: str) -> Path:
 
     Each process unpacks its own temporary copy on first use, so this works during collection and needs no lock.
     """
-    parent = Path(tempfile.mkdtemp(prefix="simdist-fixtures-")).resolve()
-    atexit.register(shutil.rmtree, parent, ignore_errors=True)
+    parent = Path(UNPACKED.enter_context(tempfile.TemporaryDirectory(prefix="simdist-fixtures-"))).resolve()
     unpack(FIXTURES / f"{release}{SUFFIX}", parent / release)
     return parent / release
 
