@@ -26,7 +26,7 @@ from simdist.engines.codec_costs import PayloadSize
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.collective_ops import chunk_length
 from simdist.engines.engine import LocalEngine
-from simdist.engines.inline import SingleWorkerOps, inline_worker
+from simdist.engines.inline import inline_worker
 from simdist.engines.lockstep import Resolver, resolve_wave
 from simdist.engines.payload_encoding import GroupRanks
 from simdist.program import MeshShape, Worker
@@ -36,6 +36,7 @@ from simdist.program.program import Program
 from simdist.program.repeats import RepeatOffer
 from simdist.program.requests import AllGather, AllToAll, Collective, ReduceScatter, Wave
 from simdist.program.worker import PackFn, UsageHint
+from simdist.program.worker_ops import SingleWorkerOps
 
 META = torch.device("meta")
 #: The shapes that the dry runs of this process have computed.

@@ -14,7 +14,8 @@ from simdist.engines.forward_backward import BackwardResult, compute_gradients, 
 from simdist.program import Axis, Mesh, MeshShape, Worker
 from simdist.program.objective import Objective, Params, ValidationFn
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
-from simdist.program.worker import PackFn, UsageHint, WorkerOps
+from simdist.program.worker import PackFn, UsageHint
+from simdist.program.worker_ops import SingleWorkerOps
 
 T = TypeVar("T")
 
@@ -36,23 +37,6 @@ class EagerGradients:
 
     def release(self) -> None:
         self._found.gradients.clear()
-
-
-class SingleWorkerOps(WorkerOps):
-    """Base class for local operations on a single worker's tensors, as opposed to tensors that stack many workers."""
-
-    def alike(self, x: Tensor) -> Tensor:
-        return x
-
-    def plain(self, params: Params) -> Params:
-        return params
-
-    def own_bytes(self, x: Tensor) -> int:
-        return x.numel() * x.element_size()
-
-    def realize(self, x: Any) -> Tensor:
-        assert isinstance(x, Tensor)
-        return x
 
 
 class InlineOps(SingleWorkerOps):

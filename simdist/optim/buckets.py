@@ -13,6 +13,7 @@ from torch import Tensor
 
 from simdist.optim.param_stack import ParamStack
 from simdist.optim.param_state import describe_fields
+from simdist.parallelism.update_batches import are_divisible, find_smallest_batch
 
 #: These belong to FSDP's root unit, which is reduced last. A tied head is not complete before then either.
 _LAST_ROLES = ("embedding", "head")
@@ -38,9 +39,11 @@ def split_by_bucket(
     stack: ParamStack, parts: Sequence[dict[str, Tensor]], buckets: Mapping[Tensor, int]
 ) -> list[dict[str, Tensor]]:
     """Divide each part of a stack further, into whole multiples of the smallest batch that its rule allows."""
+    if len({buckets[param] for param in stack.params.values()}) == 1:
+        return list(parts)
     if any(field.kind == "opaque" for field in describe_fields(stack)):  # such a state loads only into the same stack
         return list(parts)
-    grain = stack.assignment.count_smallest_batch()
+    grain = find_smallest_batch(stack.assignment, are_divisible).parameters
     result = []
     for part in parts:
         names = list(part)[::-1]

@@ -148,9 +148,14 @@ class Rule(Settings, ABC):
     def count_smallest_batch(self, stack: Stack) -> int:
         """Return how many of the stack's entries :meth:`update` needs at once, to cost no more than their share.
 
-        ``overlap.policy: dataflow`` starts the update of so many as soon as their gradients are ready.
+        ``overlap.policy: dataflow`` starts the update of so many as soon as their gradients are ready, and
+        ``simdist.optim`` with ``buckets`` divides the stack accordingly. The default gives each owner one entry, unless
+        :attr:`adapts_costs` is set. An inherited answer counts only if trial updates confirm that it changes nothing.
         """
-        return 1 if self.elementwise else len(stack.names)
+        if self.elementwise:
+            return 1
+        # Sizes that follow the values, such as an adaptive rank, are common to the stack.
+        return len(stack.names) if self.adapts_costs else self.multiple(stack.mesh)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         """Raise InputError if a parameter of this unsharded shape is unsupported, e.g. too small for the rank."""

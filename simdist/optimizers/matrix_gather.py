@@ -41,10 +41,6 @@ class FullMatrixMixin:
         """Return the multiple to pad the number of matrices to, so that every worker processes equally many."""
         return mesh.owners if self.form == "owner" else 1
 
-    def count_smallest_batch(self, stack: Stack) -> int:
-        """Return the number of matrices that keeps every owner busy."""
-        return self.multiple(stack.mesh)
-
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
         """Raise InputError if ``form`` is ``replicated`` but the mesh is sharded."""
         if self.form == "replicated" and mesh.shards > 1:

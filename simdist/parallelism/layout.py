@@ -29,6 +29,7 @@ from simdist.optimizers.param_groups import Assignment, WeightDecayFn, move_to_f
 from simdist.parallelism.equal_blocks import share_between_blocks
 from simdist.parallelism.pass_order import build_pass_order, sequential_segments
 from simdist.parallelism.unit_layout import Piece, UnitLayout
+from simdist.parallelism.update_batches import find_smallest_batch
 from simdist.program import MeshShape, Worker, together
 from simdist.program.forward_segment import ForwardSegment
 from simdist.program.transfer_labels import DIAGNOSTIC, Wire
@@ -150,7 +151,9 @@ class Layout:
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
         """Return ``worker`` for the optimizer's requests on one stack, given that of :meth:`narrow_for_update`."""
-        return worker if worker.scope is None else self.narrow_scope(worker, a.parameters, a.count_smallest_batch())
+        if worker.scope is None:
+            return worker
+        return self.narrow_scope(worker, a.parameters, find_smallest_batch(a).parameters)
 
     def _unit(self, unit: Unit, reshard: bool | None) -> UnitLayout:
         pieces = tuple(self._piece(param) for param in unit.params)

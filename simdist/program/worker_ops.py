@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypeVar, cast
 
 from simdist.errors import ProgramError
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
@@ -157,3 +157,19 @@ class WorkerOps(ABC):
     @abstractmethod
     def realize(self, x: Any) -> Tensor:
         """Materialize a deferred value. A tensor is returned unchanged."""
+
+
+class SingleWorkerOps(WorkerOps):
+    """Base class for local operations on a single worker's tensors, as opposed to tensors that stack many workers."""
+
+    def alike(self, x: Tensor) -> Tensor:
+        return x
+
+    def plain(self, params: Params) -> Params:
+        return params
+
+    def own_bytes(self, x: Tensor) -> int:
+        return x.numel() * x.element_size()
+
+    def realize(self, x: Any) -> Tensor:
+        return cast("Tensor", x)

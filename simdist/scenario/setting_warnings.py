@@ -13,6 +13,7 @@ from simdist.network.builtin_topologies.rail_optimised import RailOptimised
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.network.traces.reader import read_trace_file
 from simdist.optimizers.base import Rule
+from simdist.parallelism.update_batches import find_smallest_batch
 from simdist.scenario.combinations import read_setting
 from simdist.scenario.compression_warnings import review_compression
 from simdist.scenario.link_rates import depends_on_bandwidth, find_missing_units, get_other_rate_settings
@@ -314,15 +315,27 @@ def _note_late_messages(scenario: Scenario, job: Job) -> Iterator[str]:
     """Say what keeps the optimizer's messages between replicas from overlapping, if the policy would let them."""
     if not scenario.overlap.overlaps_updates or job.mesh.replicas == 1 or job.stages:
         return
-    sending = [a for a in job.layout().assignments if a.rule.syncs_replicas(a.stack.shape, a.stack.mesh)]
+    assignments = job.layout().assignments
+    sending = [a for a in assignments if a.rule.syncs_replicas(a.stack.shape, a.stack.mesh)]
     causes = {
         "clip_grad_norm": job.clip_grad_norm is not None,
         "a second gradient": job.gradient_rule is not None,
-        "its update": any(a.rule.couples_stacks or a.rule.needs_closure for a in job.layout().assignments)
-        or any(a.rule.count_smallest_batch(a.stack) == len(a.stack.names) > job.mesh.owners for a in sending),
+        "its update": any(a.rule.couples_stacks or a.rule.needs_closure for a in assignments),
     }
-    if sending and (cause := next((name for name, applies in causes.items() if applies), None)):
-        yield f"overlap: {job.rule.name} sends after the backward pass, because {cause} needs all gradients at once"
+    if cause := next((name for name, applies in causes.items() if applies), None):
+        if sending:
+            yield f"overlap: {job.rule.name} sends after the backward pass, because {cause} needs all gradients at once"
+        return
+    for a in assignments:
+        batch = find_smallest_batch(a)
+        is_declared = a in sending and a.rule.count_smallest_batch(a.stack) == len(a.stack.names) > a.stack.mesh.owners
+        if batch.obstacle or is_declared:
+            reason = batch.obstacle or f"it sets {'adapts_costs' if a.rule.adapts_costs else 'count_smallest_batch'}"
+            yield (
+                f"overlap: {a.rule.name} waits for the last gradient of a stack of equally shaped parameters before it "
+                f"updates any or sends their messages, because {reason} (docs/extension_reference.md#overlap)"
+            )
+            return
 
 
 def _note_frozen(task: Task) -> Iterator[str]:

@@ -36,9 +36,9 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
@@ -64,12 +64,13 @@ from simdist.optimizers.moments import MomentOrder
 from simdist.optimizers.real_matrices import average_matrices, average_products, count_sent_matrices
 from simdist.optimizers.spectral import SpectralOptimizer, update_scale
 from simdist.optimizers.tensor_slices import TensorForm
+from simdist.optimizers.trial_updates import Trial, are_same_updates, run_first_possible
 from simdist.program import Worker
 from simdist.program.random import normal
 from simdist.program.rank_collapse import report_rank_loss
 from simdist.program.state_layout import StateLayout
 from simdist.program.step_pattern import StepPattern
-from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt
+from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt, is_built_in
 
 #: The matrix dimension that U's columns run along. For a square matrix, ``longer`` and ``shorter`` mean the rows.
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
@@ -161,10 +162,13 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        return None if self._has_step_hooks() else tensor_parallel.select_form(self.plan().right)
+        # The plan of a tensor-parallel step has only the base class's requests.
+        if self.adapts_costs or self.has_own_exchange or not (is_built_in(self) or _takes_plain_steps(self)):
+            return None
+        return tensor_parallel.select_form(self.plan().right)
 
-    def _has_step_hooks(self, names: Sequence[str] = _STEP_HOOKS) -> bool:
-        return any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in names)
+    def _has_step_hooks(self) -> bool:
+        return any(getattr(type(self), name) is not getattr(LowRankOptimizer, name) for name in _STEP_HOOKS)
 
     @classmethod
     def to_plan(cls, given: Collection[str]) -> dict[str, Any]:
@@ -206,10 +210,8 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return mesh.owners
 
     def count_smallest_batch(self, stack: Stack) -> int:
-        if self._has_step_hooks(("update", "adapt")):  # an adaptive rank is common to the stack
-            return len(stack.names)
-        if not self.syncs_replicas(stack.shape, stack.mesh):
-            return self.multiple(stack.mesh)
+        if self.adapts_costs or not self.syncs_replicas(stack.shape, stack.mesh):
+            return super().count_smallest_batch(stack)
         return min(self.multiple(stack.mesh), math.ceil(len(stack.names) / _MIN_BATCHES))
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
@@ -436,6 +438,21 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         # Step 5: Vbar from W. Shards all-reduce Gram matrices (Orth-Dion) or column norms (Dion).
         await record_compute(worker, "right factor", dtype, *cost)
         return u, w, sent, await right.apply(w, state.basis, setting)
+
+
+@lru_cache(maxsize=256)
+def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
+    """Return whether trial updates give the same results and requests as with the hooks of the base class."""
+
+    def compare(trial: Trial) -> bool:
+        plain = trial.rule.model_copy()
+        vars(plain).update({name: partial(getattr(LowRankOptimizer, name), plain) for name in _STEP_HOOKS})
+        result = trial.run()
+        expected = trial._replace(rule=plain).run()
+        return result.requests == expected.requests and are_same_updates(result.updates, expected.updates)
+
+    stack = Stack.of(("a", "b"), (96, 48), 48, 2, MeshShape(2, 2), rule.matrix_decay)
+    return bool(run_first_possible(rule, stack, compare))
 
 
 def _project(filled: int, accumulated: Tensor, u: Tensor) -> Tensor:

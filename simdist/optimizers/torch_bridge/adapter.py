@@ -360,6 +360,8 @@ def wrap_torch_optimizer(torch_class: type[Optimizer]) -> type[TorchOptimizer]:
     wrapper.__qualname__ = torch_class.__qualname__
     wrapper.__doc__ = f"{path} wrapped as a simdist optimizer."
     wrapper.torch_class, wrapper.signature = torch_class, signature
+    # The torch class steps each parameter separately or is elementwise, so no trial updates need to confirm this.
+    wrapper.count_smallest_batch = TorchOptimizer.count_smallest_batch  # type: ignore[method-assign] # a declaration
     _RULES[torch_class] = wrapper
     return wrapper
 

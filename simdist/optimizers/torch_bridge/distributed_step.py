@@ -110,7 +110,7 @@ async def run_gathered(
             new[index] = result.x
             snapshots.append(result.memory)
             costs += () if copy else result.costs
-    await record_compute(worker, rule.title, x.dtype, *merge_costs(costs))
+    await record_compute(worker, rule.title, x.dtype, *(replace(cost, is_batched=False) for cost in merge_costs(costs)))
     rows = shards.share(new, dim)
     keeps = shards.size > 1 and not rule.gather_parameters
     if rule.gather_parameters and shards.size > 1:
