@@ -95,7 +95,8 @@ PACKAGES = {
     # Interfaces
     "studies": "ray scenario results runs planner launcher files machine",
     "api": "calibration scenario results tracking runs planner launcher studies files machine",
-    "testing": "codecs aggregation optimizers schedules communication engines scenario results runs planner api",
+    "testing": "program codecs aggregation optimizers parallelism schedules communication engines scenario results "
+    "runs planner api",
     "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs planner "
     "launcher studies calibration files machine",
 }

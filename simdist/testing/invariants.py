@@ -6,18 +6,21 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
 
+from simdist.api import planning
 from simdist.api.results import Run
 from simdist.api.training import resume, run
 from simdist.codecs import Codec, VariableLengthCodec
 from simdist.communication.descriptors import CollectiveOp
 from simdist.engines.engine import LocalEngine
-from simdist.errors import InputError
+from simdist.errors import InputError, SimdistError
 from simdist.optimizers import Rule
+from simdist.optimizers.param_groups import Assignment
+from simdist.parallelism.update_batches import find_smallest_batch
 from simdist.planner.core import plan
 from simdist.runs.builders import build_engine, build_job, build_program, build_task
 from simdist.runs.callbacks import OnStep
@@ -25,7 +28,10 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.scenario.stacking import list_per_worker_methods
 from simdist.scenario.variable_length import find_variable_length_codecs
+from simdist.testing.optimizer_checks import couples_batches, measure_shard_effect, repeat_stack
+from simdist.testing.plan_check import find_unplanned_pattern
 
+T = TypeVar("T")
 ByteFormula: TypeAlias = Callable[[Scenario, Mapping[str, tuple[int, ...]]], float]
 
 #: The distance between two trained models that counts as rounding, relative to their distance from the initial one.
@@ -50,17 +56,37 @@ class _Trained(NamedTuple):
 class Case:
     """A method in one scenario, with the inline runs that several checks share.
 
+    Args:
+        long_steps: the length of the run that a plan without ``steps`` is compared with, or 0 for none.
+
+    Attributes:
+        skipped: the reason for each part of a check that could not run.
+
     Raises:
         InputError: if the method rejects the scenario.
     """
 
-    def __init__(self, scenario: Scenario, method: object, folder: Path, sent_bytes: ByteFormula | None) -> None:
+    def __init__(
+        self, scenario: Scenario, method: object, folder: Path, sent_bytes: ByteFormula | None, long_steps: int = 0
+    ) -> None:
         engine = scenario.engine.model_dump(include={"device", "deterministic", "lockstep"})
         self.scenario = Scenario.from_dict({**scenario.to_dict(), "engine": {**engine, "threads": 1}})
         self.method = method
         self.folder = folder
         self.sent_bytes = sent_bytes
-        build_program(self.scenario, build_job(self.scenario, build_task(self.scenario)))
+        self.long_steps = long_steps
+        self.skipped: dict[str, str] = {}
+        self.job = build_job(self.scenario, build_task(self.scenario))
+        build_program(self.scenario, self.job)
+
+    def list_stacks(self) -> list[Assignment]:
+        """Return the stacks of an optimizer whose update can run without the model."""
+        if not isinstance(self.method, Rule) or self.job.stages:
+            raise NotApplicable
+        stacks = self.job.layout().assignments
+        if any(a.rule.couples_stacks or a.rule.needs_closure for a in stacks):
+            raise NotApplicable("the update needs all gradients at once")
+        return [a for a in stacks if not a.whole]
 
     def vary(self, changes: Mapping[str, Any]) -> Scenario:
         """Return the scenario with overrides and new instances of its methods, as another process would load it."""
@@ -182,8 +208,40 @@ def _check_plan(case: Case) -> str | None:
     except InputError as error:
         raise NotApplicable(str(error).partition("; expected")[0]) from None
     if planned == (sent := case.reference.summary["sent_bytes_total"]):
-        return None
+        return _check_default_plan(case) if case.long_steps else None
     return f"the workers sent {sent} bytes, but a plan gives {planned}; steps of one `kind` must send the same messages"
+
+
+def _check_default_plan(case: Case) -> str | None:
+    steps = case.long_steps
+    part = "plan without steps"
+    scenario = case.vary({})
+    declared = scenario.schedule.find_step_pattern(scenario.mesh.shape, steps)
+    if declared.random or declared != scenario.schedule.find_step_pattern(scenario.mesh.shape, 2 * steps):
+        case.skipped[part] = "the schedule has no steady period"
+        return None
+    try:
+        estimate = planning.plan(scenario)
+        ledger = (case.reference if steps == scenario.steps else case.record("long", {"steps": steps})).ledger
+    except SimdistError as error:  # the settings of a short test may well diverge in a long one
+        case.skipped[part] = str(error).partition("\n")[0]
+        return None
+    by_step = ledger.groupby("step")["sent_bytes_total"].sum()
+    # The last step of any run may differ.
+    sent = [int(by_step.get(step, 0)) for step in range(1, steps - declared.ending)]
+    found = find_unplanned_pattern(estimate, sent)
+    if found is None:
+        return None
+    if found.random:
+        case.skipped[part] = f"the bytes of {steps} steps show no steady period"
+        return None
+    mean = sum(sent[found.startup :][: found.period]) / found.period
+    return (
+        f"a plan without steps gives {estimate.ledger.total_bytes / estimate.steps:.0f} bytes per step, but a run of "
+        f"{steps} steps follows StepPattern(period={found.period}, startup={found.startup}), with {mean:.0f} bytes per "
+        "step after the start-up; declare the period and the start-up as `step_pattern`, or in a schedule as `cycle` "
+        "and `find_step_pattern`"
+    )
 
 
 def _check_repeat(case: Case) -> str | None:
@@ -224,17 +282,49 @@ def _check_sharding(case: Case) -> str | None:
         raise NotApplicable("pass the optimizer itself in place of a scenario")
     if not isinstance(case.method, Rule):
         raise NotApplicable
-    exact = case.method.averages_exactly and scenario.schedule.averages_exactly
     lossy = any(value is not None for section in (scenario.wire, scenario.compression) for _, value in section)
-    if not exact or lossy or not scenario.lockstep or scenario.mesh.shards == 1:
-        raise NotApplicable("it needs several shards in lockstep, and gradients that are averaged exactly")
+    if not scenario.schedule.averages_exactly or lossy or not scenario.lockstep or scenario.mesh.shards == 1:
+        raise NotApplicable("it needs several shards in lockstep, and no lossy codec, compressor or schedule")
     changes = {"mesh.replicas": scenario.workers, "mesh.shards": 1}
-    if deviation := case.measure_deviation(case.train(changes), changes):
+    if case.method.averages_exactly:
+        deviation = case.measure_deviation(case.train(changes), changes)
+    else:  # with more replicas, each would compress another gradient
+        effects = _try_each(case.list_stacks(), measure_shard_effect)
+        deviation = max((effect.deviation for effect in effects if effect.is_fault), default=0.0)
+        if not deviation and any(effect.deviation for effect in effects):
+            raise NotApplicable(
+                "the updates differ from those without shards, as they may only if each shard compresses its rows"
+            )
+    if deviation:
         return (
             f"the updates differ by {deviation:.2%} from those without shards; sum a matrix's statistics over "
             "worker.mesh.shards and take its size from stack.shape, or pass skip=['sharding'] if this is intended"
         )
     return None
+
+
+def _check_overlap(case: Case) -> str | None:
+    if case.scenario.mesh.replicas == 1:
+        raise NotApplicable
+    stacks = [repeat_stack(a) for a in case.list_stacks()]
+    obstacles = {a: obstacle for a in stacks if (obstacle := find_smallest_batch(a).obstacle)}
+    overlapped = [a for a in stacks if a not in obstacles]
+    if any(_try_each(overlapped, lambda a: couples_batches(a, case.scenario.steps))):
+        return (
+            "the update of a parameter depends on others of its stack, so overlapping it with the backward pass would "
+            "change it; reduce only over each parameter's own dimensions, or let `count_smallest_batch` return "
+            "len(stack.names)"
+        )
+    if obstacles:
+        raise NotApplicable(f"it waits for a whole stack's gradients, because {next(iter(obstacles.values()))}")
+    return None
+
+
+def _try_each(stacks: Sequence[Assignment], measure: Callable[[Assignment], T]) -> list[T]:
+    try:
+        return [measure(a) for a in stacks]
+    except Exception as error:  # Training is checked first, so the optimizer needs something that only it provides.
+        raise NotApplicable(f"the update does not run on random gradients: {error}") from None
 
 
 def _check_stacked(case: Case) -> str | None:
@@ -269,6 +359,7 @@ CHECKS: dict[str, Callable[[Case], str | None]] = {
     "resume": _check_resume,
     "retime": _check_retime,
     "sharding": _check_sharding,
+    "overlap": _check_overlap,
     "stacked": _check_stacked,
     "ray": _check_ray,
     "plan": _check_plan,

@@ -33,6 +33,8 @@ _KEYS: dict[type[Any], str] = {
 #: (replicas, shards). Three shards do not divide the model's rows, so the last one is padded.
 _MESHES = ((4, 1), (2, 3))
 _MIN_STEPS, _MAX_STEPS = 4, 200
+#: The length of the run that shows a period or a start-up which the method does not declare.
+_LONG_STEPS = 256
 _BASE = {
     "name": "check",
     "workload": {
@@ -93,7 +95,8 @@ def check_method(
         method: an instance of a class that is defined at the top level of a file. A codec is used as ``wire.grads``,
             and a compressor on every axis in its ``axes``. A whole scenario keeps its model, mesh and steps.
         settings: overrides by dotted key. By default, the optimizer is plain SGD, and ``steps`` covers two cycles of
-            the schedule and the optimizer, within 4 to 200.
+            the schedule and the optimizer, within 4 to 200. A plan's bytes per step are compared with a run of 256
+            steps, or of ``steps`` if that is set.
         meshes: pairs of (replicas, shards). The default is the mesh in ``settings``, or else those of (4, 1) and
             (2, 3) that the method accepts.
         sent_bytes: a closed form for the bytes that all workers send in the whole run. It receives the scenario and
@@ -123,9 +126,11 @@ def check_method(
         with TemporaryDirectory(prefix="check-method-") as folder:
             try:
                 scenario = override(base, changes | dict(zip(("mesh.replicas", "mesh.shards"), size, strict=False)))
+                long_steps = scenario.steps
                 if not whole and "steps" not in given:
                     scenario = override(scenario, {"steps": _count_steps(scenario)})
-                case = Case(scenario, method, Path(folder), sent_bytes)
+                    long_steps = 0 if "plan" in report.passed else _LONG_STEPS  # one mesh shows the pattern
+                case = Case(scenario, method, Path(folder), sent_bytes, long_steps)
             except InputError as error:
                 rejections.append(error)
                 if sizes is not _MESHES or len(rejections) == len(sizes):
@@ -135,6 +140,7 @@ def check_method(
             for name in CHECKS:
                 if name not in left_out:
                     _run_check(name, case, report)
+            report.skipped |= case.skipped
     report.skipped = {name: reason for name, reason in report.skipped.items() if name not in report.passed}
     return report
 

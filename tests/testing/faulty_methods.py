@@ -8,7 +8,10 @@ import torch
 from simdist.aggregation import Compression
 from simdist.codecs import Codec
 from simdist.optimizers import Rule
+from simdist.program import StepPattern
 from simdist.schedules import DiLoCo
+from tests.parallelism.own_optimizers import Averaging, State
+from tests.parallelism.own_optimizers import SharedScale as SharedStackScale
 
 CALLS = itertools.count()
 
@@ -99,6 +102,78 @@ class ShardNorm(Rule):
 
     async def update(self, stack, x, grad, state, lr, worker):
         return x - lr * grad / grad.norm(), state
+
+
+class NormalizedMean(Averaging):
+    """A correct optimizer that synchronizes the replicas, and normalizes each parameter's mean gradient."""
+
+    async def update(self, stack, x, grad, state, lr, worker):
+        mean = await worker.mesh.replicas.mean(self.compress(stack, grad, int(state.step)), wire="grads")
+        squares = await self.sum_shards(mean.square().sum([*range(1, x.ndim)], keepdim=True), worker)
+        return x - lr * mean / squares.clamp(min=1e-30).sqrt(), State(state.step + 1)
+
+    async def sum_shards(self, squares, worker):
+        return await worker.mesh.shards.sum(squares, wire="statistics")
+
+
+class MissingShardSum(NormalizedMean):
+    async def sum_shards(self, squares, worker):
+        return squares
+
+
+class TopHalf:
+    """Correctly keeps the larger half of each shard."""
+
+    def compress(self, stack, grad, step):
+        median = grad.abs().flatten(1).median(1).values
+        return grad * (grad.abs() > median.reshape(-1, *(1,) * len(stack.shape)))
+
+
+class SparseNormalizedMean(TopHalf, NormalizedMean):
+    pass
+
+
+class SparseMissingShardSum(TopHalf, MissingShardSum):
+    pass
+
+
+class FirstRow(Averaging):
+    """Correctly sends other elements on another mesh."""
+
+    def compress(self, stack, grad, step):
+        return torch.cat([grad[:, :1], 0 * grad[:, 1:]], 1)
+
+
+class WronglyElementwise(SharedStackScale):
+    elementwise = True
+
+
+class CouplesInOneStep(Averaging):
+    def compress(self, stack, grad, step):
+        return grad / grad.norm() if step == 15 else grad
+
+
+class Refreshing(Averaging):
+    """Sends the parameters too in every 120th step, which is later than a plan looks for a pattern."""
+
+    async def update(self, stack, x, grad, state, lr, worker):
+        if self.refreshes(int(state.step) + 1):
+            x = await worker.mesh.replicas.mean(x)
+        return await super().update(stack, x, grad, state, lr, worker)
+
+    def refreshes(self, step):
+        return step % 120 == 0
+
+
+class DeclaredRefreshing(Refreshing):
+    @property
+    def step_pattern(self):
+        return StepPattern(120)
+
+
+class LongStartup(Refreshing):
+    def refreshes(self, step):
+        return step <= 150
 
 
 class SharedScale(Codec):
