@@ -52,7 +52,7 @@ _NAMES = {
     "simdist.parallelism.local_step": ["GradientRule"],
     "simdist.parallelism.pipeline.links": ["StageLink"],
     "simdist.parallelism.privacy": ["Noise", "NoisePeers"],
-    "simdist.program": ["together", "Handle", "MeshShape", "StepPattern", "Worker"],
+    "simdist.program": ["together", "Axis", "Handle", "MeshShape", "StepPattern", "Worker"],
     "simdist.program.objective": ["Objective"],
     "simdist.program.offers": ["uniform"],
     "simdist.program.random": ["normal", "stream"],
@@ -133,6 +133,7 @@ INTERNAL_MEMBERS = {
     "Aggregation": "spans_shards select_for_parameter list_compressors describe_setting "
     "review_parameters review_slicing",
     "Assignment": "placement map_stack",
+    "Axis": "take label from_rank one_hop mean_request all_gather_request reduce_scatter_request labelled",
     "ComputeSettings": "operator_model typical_rate fuses_loss",
     "Decoder": "describe_expert_split",
     "FactorExchangeSettings": "encodes_factors",

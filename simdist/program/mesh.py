@@ -33,17 +33,20 @@ NO_LABEL = Label()
 class Axis:
     """One worker's view of a mesh axis, with the collectives of its process group.
 
+    ``worker.mesh.replicas``, ``worker.mesh.shards`` and a compressor's ``link.axis`` are axes. In each collective,
+    ``wire`` is the kind of payload, which selects the codec ``wire.KIND``, and ``part`` extends its name in the ledger.
+
     Attributes:
-        name: A key of :data:`simdist.program.mesh_shape.AXES`, or a subgroup's name.
+        name: The name of the axis, such as ``replicas``, or of a subgroup.
         size: Size of the process group.
         index: This worker's group rank. None if the handle represents all ranks at once, with stacked tensors.
-        label: Default label under which transfers on this axis are logged (see :meth:`Mesh.labelled`).
     """
 
     name: str
     size: int
     index: int | None
     take: ChunkFn
+    #: Default label under which transfers on this axis are logged (see :meth:`Mesh.labelled`).
     label: Label = NO_LABEL
 
     @classmethod
