@@ -20,7 +20,8 @@ from simdist.timing.step_time import StepSimulator
 
 def build_collectives(timed: HasTimingConfig) -> Collectives:
     """Return the collective algorithm, or the model of a library such as NCCL, that ``network.collectives`` names."""
-    return collectives_named(timed.network.collectives)
+    chosen: str | Collectives = timed.network.collectives  # a prebuilt topology may hold the algorithm itself
+    return chosen if isinstance(chosen, Collectives) else collectives_named(chosen)
 
 
 def build_step_simulator(

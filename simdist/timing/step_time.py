@@ -88,7 +88,7 @@ class StepTiming:
 
     @property
     def collectives(self) -> Counter[str]:
-        """The number of sequential collectives on each mesh axis. Fused collectives count once."""
+        """The number of collectives on each mesh axis. Fused collectives count once."""
         return count_collectives(self.graph.tasks)
 
     def find_group_times(self, place: StepPosition, axis: str) -> list[Interval]:

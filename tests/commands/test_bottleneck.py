@@ -133,7 +133,12 @@ def test_a_launch_agrees_with_retiming(ask, call, launch_options):
     # Each all-reduce sends 8 Mbit in 0.8 ms, and waits for two hops of 0.4 ms. The NICs have 400 Gbit/s.
     assert launched["shares"]["bandwidth"] == pytest.approx(0.5 * (1 - 10 / 400), abs=0.002)
     assert launched["shares"]["latency"] == pytest.approx(0.5, abs=0.01)
-    assert launched["latency"] == {"setting": "network.latency", "transfers_per_step": 10, "max_transfers_per_step": 20}
+    assert launched["latency"] == {
+        "setting": "network.latency",
+        "transfers_per_step": 10,
+        "max_transfers_per_step": 20,
+        "latencies_per_step": 20,
+    }
     assert launched == retime(ask, "run", "network.bandwidth=10Gbit/s")[0] == find_stored("run").to_dict()
     assert launched["text"] in call("launch", *launch_options, "train.py")[1]
     both = ask("launch", *launch_options, "--retime=network.speed=1,0.01", "train.py")

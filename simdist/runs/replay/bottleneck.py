@@ -12,6 +12,8 @@ Limit = Literal["compute", "bandwidth", "window", "buffer", "latency", "waiting"
 
 #: Tensors with less than this fraction of a link's bytes are not listed.
 MIN_TRAFFIC_FRACTION = 0.05
+#: The latencies that a step loses are mentioned if they differ from the number of waits by more than this fraction.
+_LATENCIES_TOLERANCE = 0.2
 #: The part of a name after a layer index, and the suffix of a factor such as ``:P``.
 _NAME_TAIL = re.compile(r"(?<=\.)\d+([.:].*)?$|:.*$")
 _LABELS = {"window": "TCP window", "buffer": "NCCL buffer", "waiting": "idle workers"}
@@ -38,8 +40,11 @@ class Latency(NamedTuple):
     Attributes:
         setting: the network setting that causes at least half of it, and ``text`` the same with its value. None if no
             setting does, as with the links of a file or NCCL's fixed cost per collective.
-        transfers, peak: the mean number per step and the largest in one step, for the worker that has the most.
+        transfers, peak: the length of the longest chain of transfers that wait for it one after another: its mean per
+            step, and the largest in one step. Transfers that wait at the same time count once.
         noun: ``collective``, ``message``, or ``transfer`` for both.
+        latencies: the time that ``setting`` adds to a step, in multiples of what it adds to one message. A collective
+            of several rounds raises it, and overlap with compute lowers it. None without a ``setting``.
     """
 
     setting: str | None
@@ -47,12 +52,23 @@ class Latency(NamedTuple):
     transfers: float
     peak: int
     noun: str
+    latencies: float | None = None
 
     def describe_transfers(self) -> str:
         """Return a clause on how many transfers wait for it."""
-        mean = f"{self.transfers:,.0f}" if self.transfers >= 100 else f"{self.transfers:.3g}"
+        mean = _format_mean(self.transfers)
         text = f"{mean} {self.noun}s per step wait for it" if mean != "1" else f"1 {self.noun} per step waits for it"
-        return text + f", up to {self.peak:,} in one step" * (self.peak > 1.5 * self.transfers)
+        text += " in turn" * (self.transfers > 1)
+        text += f", up to {self.peak:,} in one step" * (self.peak > 1.5 * self.transfers)
+        if self.latencies is None or abs(self.latencies - self.transfers) <= _LATENCIES_TOLERANCE * self.transfers:
+            return text
+        if self.latencies < self.transfers:
+            return f"{text}, partly hidden by overlap"
+        return f"{text}, so a step loses {_format_mean(self.latencies)}x the one-way latency"
+
+
+def _format_mean(count: float) -> str:
+    return f"{count:,.0f}" if count >= 100 else f"{count:.3g}"
 
 
 @dataclass(frozen=True)
@@ -123,6 +139,7 @@ class Bottleneck:
             "setting": self.latency.setting and f"network.{self.latency.setting}",
             "transfers_per_step": self.latency.transfers,
             "max_transfers_per_step": self.latency.peak,
+            "latencies_per_step": self.latency.latencies,
         }
         return {
             "limit": self.limit,

@@ -9,6 +9,7 @@ Link rates and the TCP window hide each other if they are close, so the tighter 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import cached_property
@@ -28,6 +29,7 @@ from simdist.results.io.repetition import get_repetition
 from simdist.results.steady_steps import SteadySteps
 from simdist.runs.replay.bottleneck import Bottleneck, Latency, Limit, list_largest_traffic
 from simdist.runs.replay.core import RoutingCache, replay
+from simdist.runs.replay.latency_chain import build_chain_topology
 from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.scenario.link_rates import (
     UNLIMITED_WINDOW,
@@ -57,6 +59,10 @@ _MAX_RATES = 4
 #: The savings that are not those of a link rate, in the order in which they win a tie.
 _OTHER_LIMITS: tuple[Limit, ...] = ("window", "buffer", "latency", "waiting")
 _NO_DELAY = Route((), 0.0)
+#: Waits are counted under a latency of at least this many times the run's duration, so that other times round to 0.
+_CHAIN_LATENCY_FACTOR = 100
+
+_Routes = Callable[[int, int], Route]
 
 
 class BottleneckFinder:
@@ -331,7 +337,6 @@ class _Search:
 
     def _explain_latency(self) -> Latency:
         """Return the setting whose removal saves at least half of the latency, and the transfers that it delays."""
-        setting = None
         waiting = [entry for entry, _ in self._entries if entry.group_size > 1]
         for key in list_latency_keys(self._topology):
             changed = self._topology.model_copy(update=scale_rates(self._topology, key, 0.0))
@@ -340,28 +345,37 @@ class _Search:
                 continue
             saving = self._measure(RelaxedNetwork(self._network, delays=delays), ("without", key))
             if saving + _MIN_SAVING >= self._savings["latency"] / 2:
-                setting = key
-                waiting = delayed
-                break
-        counts = np.array(self._replayed.count_sequential_transfers(waiting))
-        nouns = {"message" if entry.op == "send" else "collective" for entry in waiting}
-        return Latency(
-            setting,
-            setting and describe_latency(self._topology, setting),
-            float(np.average(counts, weights=self._weights)),
-            int(counts[self._weights > 0].max()),
-            nouns.pop() if len(nouns) == 1 else "transfer",
-        )
+                seconds = saving * np.average(self._seconds, weights=self._weights)
+                latency = self._count_waits(list(delayed), key, delays)
+                text = describe_latency(self._topology, key)
+                return latency._replace(text=text, latencies=float(f"{seconds / max(delayed.values()):.4g}"))
+        return self._count_waits(waiting, None, None)
 
-    def _select_delayed(self, entries: list[LedgerEntry], delays: Callable[[int, int], Route]) -> list[LedgerEntry]:
-        """Return the transfers between whose workers ``delays`` has a lower latency than the network."""
+    def _count_waits(self, waiting: list[LedgerEntry], key: str | None, delays: _Routes | None) -> Latency:
+        """Return the longest chain of transfers that wait for the latency which ``delays`` lacks, or for any."""
+
+        def is_delayed(source: int, target: int) -> bool:
+            return delays is None or delays(source, target).latency < self._network.route(source, target).latency
+
+        # A power of ten lets networks that differ only in their rates share the replay.
+        unit = _CHAIN_LATENCY_FACTOR * 10.0 ** math.ceil(math.log10(self._replayed.seconds))
+        topology = build_chain_topology(self._network, self._topology.collectives, is_delayed, unit)
+        ends = self._finder.list_step_ends(self._conditions, topology, self._sample_steps, ("chain", key, unit), None)
+        counts = np.diff(np.round(np.array(ends) / unit), prepend=0.0)
+        weights = self._weights[: self._sample_steps]
+        nouns = {"message" if entry.op == "send" else "collective" for entry in waiting}
+        noun = nouns.pop() if len(nouns) == 1 else "transfer"
+        return Latency(key, None, float(np.average(counts, weights=weights)), int(counts[weights > 0].max()), noun)
+
+    def _select_delayed(self, entries: list[LedgerEntry], delays: _Routes) -> dict[LedgerEntry, float]:
+        """Return the transfers between whose workers ``delays`` has a lower latency, with the largest difference."""
         by_axis = MeshGroups(self._conditions.mesh.shape.sizes).by_axis
-        is_delayed = {
-            (axis, workers): any(
-                delays(first, other).latency < self._network.route(first, other).latency
+        differences = {
+            (axis, workers): max(
+                self._network.route(first, other).latency - delays(first, other).latency
                 for first, *others in ([workers] if workers else by_axis[axis])
                 for other in others
             )
             for axis, workers in {(entry.axis, entry.workers) for entry in entries}
         }
-        return [entry for entry in entries if is_delayed[entry.axis, entry.workers]]
+        return {entry: seconds for entry in entries if (seconds := differences[entry.axis, entry.workers]) > 0}
