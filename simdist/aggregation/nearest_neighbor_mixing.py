@@ -12,6 +12,7 @@ from simdist.aggregation.coordinatewise import CoordinatewiseAggregator, Trimmed
 from simdist.aggregation.gathered_gradients import FullGradientAggregator, Members
 from simdist.aggregation.robust import BoundedFaultAggregator
 from simdist.errors import InputError
+from simdist.program.step_pattern import StepPattern
 from simdist.settings import Coerced
 
 #: The aggregators that can combine gradients that have already been gathered.
@@ -62,6 +63,10 @@ class NearestNeighborMixing(BoundedFaultAggregator, FullGradientAggregator):
     def keeps_last(self) -> bool:
         assert isinstance(self.rule, GatheredAggregator)
         return self.rule.keeps_last
+
+    @property
+    def step_pattern(self) -> StepPattern:
+        return self.rule.step_pattern
 
     def wrong(self, members: int) -> int:
         if self.faulty is None and isinstance(self.rule, BoundedFaultAggregator):

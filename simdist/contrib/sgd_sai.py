@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from simdist.optimizers import Decay, Rule, Stack
-from simdist.program import Worker
+from simdist.program import StepPattern, Worker
 from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat
 
@@ -51,6 +51,10 @@ class SGDSaI(Rule):
         dims = len(stack.shape)
         scale = x.new_full((*(1,) * (x.ndim - dims - 1), stack.count, *(1,) * dims), math.prod(stack.shape) ** 0.5)
         return _State(torch.zeros_like(x), scale, torch.zeros((), dtype=torch.int64))
+
+    @property
+    def step_pattern(self) -> StepPattern:
+        return StepPattern(startup=1)
 
     def describe_state(self) -> dict[str, StateLayout]:
         return {"scale": "shared"}

@@ -55,6 +55,9 @@ PLANNED_TENSOR_PASS_LIMIT = CountLimit(
     "each is simulated on its worker's own clock, which takes about a millisecond",
 )
 RECORDED_STEP_LIMIT = CountLimit(20_000, "steps that do not repeat", "a plan traces each of them")
+TRACED_STEP_LIMIT = CountLimit(
+    1_000_000, "steps of start-up and period", "a plan visits each of them; --set steps=N plans only the first N"
+)
 IMPORTED_STEP_LIMIT = CountLimit(20_000_000, "steps", "each is a row of steps.parquet")
 SWEEP_POINT_LIMIT = CountLimit(
     10_000, "combinations", "each is a separate run, and all are validated before the first one starts"

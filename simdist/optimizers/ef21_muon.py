@@ -55,6 +55,7 @@ from simdist.optimizers.spectral import update_scale
 from simdist.program import Worker, together
 from simdist.program.replica_drift import measure_drift
 from simdist.program.state_layout import StateLayout
+from simdist.program.step_pattern import StepPattern
 from simdist.settings import PositiveInt
 
 
@@ -155,6 +156,10 @@ class EF21Muon(MuonBase):
     def compressor(self) -> Codec:
         """Codec that encodes the momentum differences, or their low-rank factors."""
         return get_cached_codec("fp32" if self.codec is None else self.codec)
+
+    @property
+    def step_pattern(self) -> StepPattern:
+        return StepPattern(startup=int(self.start == "dense"))
 
     def init(self, stack: Stack, x: Tensor, worker: Worker) -> EF21MuonState:
         zeros, empty = torch.zeros_like(x), x.new_zeros(0)

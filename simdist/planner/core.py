@@ -12,8 +12,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
+
+import numpy as np
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
 from simdist.communication.ledger import Ledger
@@ -25,6 +27,7 @@ from simdist.planner.dry_runs import is_built_in_decoder
 from simdist.planner.expert_parallel import list_expert_parallel_notes
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory import PeakMemory, estimate_job_memory, estimate_unfused_loss_bytes
+from simdist.planner.startup import Startup, simulate_startup
 from simdist.planner.step_range import estimate_step_range
 from simdist.planner.steps import StepSeconds, find_passes, list_step_seconds
 from simdist.planner.tensor_parallel import list_tensor_parallel_notes
@@ -49,7 +52,7 @@ COMPRESSION_PURPOSES = ("grad_reduce", "outer_sync")
 
 @dataclass(frozen=True, eq=False)
 class RunEstimate:
-    """Estimated communication, time and memory for the first steps of a scenario.
+    """Estimated communication, time and memory for a scenario's steady period, or for its first ``steps``.
 
     Attributes:
         parameters: total number of parameter elements in the model.
@@ -69,6 +72,7 @@ class RunEstimate:
         largest_parameters: by FSDP unit, the names of the parameters with at least 5 % of its elements.
         held: bytes that persist between steps, by category, for each worker or for one that stands for all.
         unfused_loss_bytes: the memory that a worker reserves if its loss is not fused; None if that is assumed anyway.
+        startup: the steps before the estimated ones; None if the run begins with those.
 
     The ledger, the times of single steps and the figures derived from them are computed when they are first read.
     """
@@ -89,6 +93,7 @@ class RunEstimate:
     largest_parameters: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     held: Sequence[Mapping[str, float]] = ()
     unfused_loss_bytes: LazyField[float | None] = LazyField(None)
+    startup: LazyField[Startup | None] = LazyField(None)
 
     def __repr__(self) -> str:
         sent = math.fsum(self.sent.values())
@@ -116,6 +121,11 @@ class RunEstimate:
     def recorded_steps(self) -> RecordedSteps:
         return open_recording(self.recording)
 
+    @cached_property
+    def _all_ops(self) -> Sequence[StepOps]:
+        """The operations that the memory estimate covers. :func:`plan` adds those of the start-up."""
+        return self.ops
+
     @property
     def step_range(self) -> tuple[float, float]:
         """The likely (low, high) seconds of a real step, if the network settings are right."""
@@ -127,8 +137,16 @@ class RunEstimate:
         return count_global_batch(self.scenario, self.counted[0])
 
     def count_days(self, tokens: float) -> float:
-        """Return the simulated days needed to train on ``tokens``, in the unit of ``counted``."""
-        return tokens / self.global_batch * self.step_seconds / SECONDS_PER_DAY
+        """Return the simulated days needed to train on ``tokens``, in the unit of ``counted``, with the start-up.
+
+        Less than one batch is counted at the steady rate, so ``count_days(1)`` is the steady time per token.
+        """
+        steps = tokens / self.global_batch
+        if steps < 1 or self.startup is None:
+            return steps * self.step_seconds / SECONDS_PER_DAY
+        ends = self.startup.ends
+        first = float(np.interp(steps, range(1, len(ends) + 1), ends))
+        return (first + max(0.0, steps - len(ends)) * self.step_seconds) / SECONDS_PER_DAY
 
     @cached_property
     def bottleneck(self) -> Bottleneck:
@@ -224,6 +242,7 @@ class RunEstimate:
             "step_seconds": self.step_seconds,
             "step_seconds_range": list(self.step_range),
             "step_seconds_with": {f"wire.grads={self.otherwise[0]}": self.otherwise[1]} if self.otherwise else {},
+            "startup": self.startup and self.startup.to_dict(),
             **self.split,
             "compute_utilisation": self.utilisation,
             "phase_seconds": self.phases,
@@ -252,6 +271,8 @@ class RunEstimate:
 def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Estimate the first ``scenario.steps`` steps without training, allocating tensors or drawing random numbers.
 
+    If :mod:`simdist.planner.model_scenarios` has left the steps to the plan, it covers a steady period instead.
+
     Args:
         simulators: shares work between consecutive estimates on the same network.
 
@@ -265,10 +286,13 @@ def plan(scenario: Scenario, simulators: SimulatorCache | None = None) -> RunEst
 def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None = None) -> RunEstimate:
     """Return :func:`plan` of a scenario, given its model from :func:`build_meta_task`."""
     simulators = simulators or SimulatorCache()
-    job, (recorded, held, notes) = simulators.record(scenario, task)
+    job, estimates = simulators.record(scenario, task)
+    recorded, held, notes, startup = estimates
+    if job.steps != scenario.steps:
+        scenario = scenario.model_copy(update={"steps": job.steps})
     replayed = simulators.replay(recorded, scenario, follows=True)
     replayed.release()
-    ops = recorded.busiest_ops
+    ops = estimates.all_ops
     measure = simulators.get_footprints(task)
     stage, memory = estimate_job_memory(scenario, measure, job, held, ops)
     unfused = Deferred(lambda: estimate_unfused_loss_bytes(scenario, measure, job, held, ops))
@@ -290,7 +314,7 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         task.samples_per_step,
         task.counted,
         Deferred(lambda: recorded.stored),
-        ops,
+        recorded.busiest_ops,
         Deferred(lambda: list_step_seconds(replayed)),
         Deferred(lambda: replayed.ledger),
         memory,
@@ -300,8 +324,13 @@ def plan_task(scenario: Scenario, task: Task, simulators: SimulatorCache | None 
         largest_parameters={unit.name: _list_largest_parameters(unit) for unit in task.units},
         held=held,
         unfused_loss_bytes=unfused,
+        startup=Deferred(lambda: simulate_startup(startup, partial(simulators.replay, scenario=scenario)))
+        if startup
+        else None,
     )
-    return replace_lazily(estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed)
+    return replace_lazily(
+        estimate, _columns=replayed.columns, recorded_steps=recorded, _replayed=replayed, _all_ops=ops
+    )
 
 
 def _count_slow_link_bytes(scenario: Scenario, replayed: Replay) -> float | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -16,16 +16,20 @@ from simdist.errors import InputError
 from simdist.planner.expert_parallel import build_expert_parallel_task
 from simdist.planner.memory import FootprintFn
 from simdist.planner.per_worker import estimate_per_worker_steps
-from simdist.planner.recording_cache import load_or_record
+from simdist.planner.recording_cache import load_or_record, normalize_steps
+from simdist.planner.steady_period import SteadyPeriodPlanner
+from simdist.planner.step_skipping import StepSkipper
 from simdist.planner.steps import StepEstimates, estimate_uniform_steps, translate_meta_errors
 from simdist.planner.tensor_parallel import build_tensor_parallel_task, check_tensor_passes
 from simdist.program.meta_shape_cache import MetaShapeCache, MetaShapeMode
+from simdist.program.step_pattern import StepPattern
 from simdist.runs.builders import build_job, configure_task
 from simdist.runs.replay.core import replay
 from simdist.runs.replay.recording import RecordedSteps, Replay
 from simdist.runs.timing_builders import build_step_simulator
 from simdist.runs.user_state import build_workload
 from simdist.scenario import Scenario
+from simdist.scenario.overrides import has_default_steps
 from simdist.scenario.size_limits import check_size
 from simdist.schedules import Job
 from simdist.timing.shared_results import SharedResults
@@ -81,6 +85,7 @@ class SimulatorCache:
         self._repeats = repeats
         self._clusters = deque[_Cluster](maxlen=size)
         self._models: list[_Model] = []
+        self._observed: dict[str, StepPattern] = {}
         self._recorded = deque[tuple[object, tuple[Job, StepEstimates]]](maxlen=size)
 
     def get_task(self, scenario: Scenario) -> Task:
@@ -124,17 +129,32 @@ class SimulatorCache:
         return cluster
 
     def record(self, scenario: Scenario, task: Task) -> tuple[Job, StepEstimates]:
-        """Return the job of a scenario, and the operations of its steps from a dry run."""
+        """Return the job of a scenario, and the operations of its steps from a dry run.
+
+        Unless the user has set ``steps``, these are a steady period, whose length is the job's ``steps``.
+        """
+        key = task, normalize_steps(scenario)
         for settings, known in self._recorded:
-            if settings == (task, scenario):  # a memory check has recorded this scenario
+            if settings == key:  # a memory check has recorded this scenario
                 return known
         self.get(scenario)  # checks the network
         job = build_planned_job(scenario, task, network_built=True)
         estimate = estimate_uniform_steps if scenario.lockstep else estimate_per_worker_steps
-        record = partial(estimate, scenario, job, self._repeats)
-        recorded = job, load_or_record(scenario, record) if self._repeats else record()
-        self._recorded.append(((task, scenario), recorded))
-        return recorded
+
+        def make_run(steps: int) -> tuple[Job, Callable[[StepSkipper | None], StepEstimates]]:
+            changed = scenario.model_copy(update={"steps": steps})
+            own = job if steps == scenario.steps else build_planned_job(changed, task, network_built=True)
+            return own, partial(estimate, changed, own, self._repeats)
+
+        def record() -> StepEstimates:
+            if has_default_steps(scenario):
+                return SteadyPeriodPlanner(scenario, job, make_run, self._observed).record()
+            return estimate(scenario, job, self._repeats)
+
+        estimates = load_or_record(scenario, record) if self._repeats else record()
+        planned = make_run(estimates.recording.count_steps())[0] if has_default_steps(scenario) else job
+        self._recorded.append((key, (planned, estimates)))
+        return planned, estimates
 
     def replay(self, recording: RecordedSteps, scenario: Scenario, **options: Any) -> Replay:
         """Return the :func:`replay` of a recording under the timing settings of ``scenario``."""

@@ -15,7 +15,8 @@ from simdist.machine.gc_control import disable_full_gc
 from simdist.machine.limits import IMPORTED_STEP_LIMIT
 from simdist.planner.core import RunEstimate, build_meta_task, count_global_batch
 from simdist.planner.memory import SAFETY_MARGIN
-from simdist.planner.whole_run import list_custom_methods, plan_whole_run
+from simdist.planner.step_patterns import list_custom_methods
+from simdist.planner.whole_run import plan_whole_run
 from simdist.results.io.operation_log import write_program
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import Recorder, write_diagnostics, write_json

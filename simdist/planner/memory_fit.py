@@ -22,7 +22,7 @@ from simdist.errors import InputError
 from simdist.planner.core import RunEstimate, SimulatorCache, build_planned_job, estimate_step_seconds, plan
 from simdist.planner.memory import PeakMemory, estimate_job_memory
 from simdist.planner.memory_savings import estimate_reserved_bytes, list_savings
-from simdist.planner.model_scenarios import count_plan_steps
+from simdist.planner.model_scenarios import count_schedule_steps, use_default_steps
 from simdist.planner.pass_layouts import PassLayout, get_pass_layout, list_smaller_layouts
 from simdist.runs.batch_split import keep_global_batch
 from simdist.runs.one_site import list_sites
@@ -95,7 +95,7 @@ def fit_memory(estimate: RunEstimate, simulators: SimulatorCache) -> MemoryFit:
     """Return a layout of the same method, workers and global batch that fits in memory, if one is found."""
     if estimate.memory.fits():
         return describe_fit({}, estimate)
-    probe = MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate.ops)
+    probe = MemoryProbe(estimate.scenario, estimate.memory, estimate.held, estimate._all_ops)
     return _search_layouts(probe, simulators, MAX_SLOWDOWN)
 
 
@@ -236,9 +236,10 @@ def _merge_replicas(
 def probe_memory(scenario: Scenario, simulators: SimulatorCache) -> MemoryProbe:
     """Record a scenario and estimate its memory, without timing it."""
     task = simulators.get_task(scenario)
-    job, (recording, held, _) = simulators.record(scenario, task)
-    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, held, recording.busiest_ops)
-    return MemoryProbe(scenario, memory, held, recording.busiest_ops)
+    job, estimates = simulators.record(scenario, task)
+    ops = estimates.all_ops
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, estimates.held, ops)
+    return MemoryProbe(scenario, memory, estimates.held, ops)
 
 
 class PassEstimator:
@@ -310,8 +311,7 @@ def fits_unfused_loss(probe: MemoryProbe, simulators: SimulatorCache, mode: Chec
 def change_plan(scenario: Scenario, settings: dict[str, Any]) -> Scenario:
     """Apply overrides to a planned scenario. Its steps change only if its period does."""
     changed = override(scenario, settings)
-    period = count_plan_steps(changed)
-    return changed if period == count_plan_steps(scenario) else override(changed, {"steps": period})
+    return changed if count_schedule_steps(changed) == count_schedule_steps(scenario) else use_default_steps(changed)
 
 
 def _estimate_memory(

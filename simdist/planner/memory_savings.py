@@ -40,7 +40,7 @@ def estimate_reserved_bytes(estimate: RunEstimate, savings: dict[str, Any], simu
     scenario = override(estimate.scenario, savings)
     task = simulators.get_task(scenario)
     job = build_planned_job(scenario, task, network_built=True)
-    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, estimate.held, estimate.ops)
+    _, memory = estimate_job_memory(scenario, simulators.get_footprints(task), job, estimate.held, estimate._all_ops)
     return memory.reserved()
 
 

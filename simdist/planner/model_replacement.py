@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from simdist.errors import InputError
 from simdist.machine.terminal import print_notice
 from simdist.planner.model_argument import DEFAULT_SCENARIO, is_bare_model, resolve_sweep
-from simdist.planner.model_scenarios import build_plan_scenarios, select_schedule
+from simdist.planner.model_scenarios import POLICY_KEYS, build_plan_scenarios, select_schedule
 from simdist.runs.sites import SiteLayout
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.overrides import override
@@ -47,9 +47,10 @@ def build_plan_points(
         over=_drop_model_keys(sweep.over),
         fixed=_drop_model_keys(sweep.fixed),
     )
-    points = build_plan_scenarios(replaced, fixed, varied, layout)
-    if is_toy:
-        points = {name: _add_gpu_defaults(point, {*keys, *fixed, *varied}) for name, point in points.items()}
+    # All methods get the same defaults, even if only one of them sets a key.
+    given = {*keys, *fixed, *varied}
+    add_defaults = (lambda scenario, _: _add_gpu_defaults(scenario, given)) if is_toy else None
+    points = build_plan_scenarios(replaced, fixed, varied, layout, add_defaults)
     lines = [f"{target.name} replaces the scenario's workload, with its own batch and context."]
     if dropped := sorted(filter(_describes_model, keys)):
         lines.append(f"The file's {', '.join(dropped)} is left out.")
@@ -80,10 +81,9 @@ def _drop_model_keys(settings: Mapping[str, T]) -> dict[str, T]:
 
 def _add_gpu_defaults(scenario: Scenario, given: set[str]) -> Scenario:
     """Add mixed precision and overlap where the user has chosen neither. Replicas send the same bytes."""
-    sections = {key.partition(".")[0] for key in given}
     schedule = scenario.schedule
     changes: dict[str, Any] = {}
-    if "overlap" not in sections and scenario.overlap.policy == "none" and schedule.timeless:
+    if not POLICY_KEYS & given and scenario.overlap.policy == "none" and schedule.timeless:
         changes["overlap"] = DEFAULT_SCENARIO["overlap"]
         changes |= select_schedule(scenario, given)
     if scenario.computes_in == "float32" and scenario.precision.param_dtype is None and "wire.params" not in given:

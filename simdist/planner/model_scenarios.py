@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from simdist.errors import InputError
@@ -17,12 +17,14 @@ from simdist.runs.sites import SiteLayout
 from simdist.runs.sweep.naming import LABEL, shorten_keys, value_label
 from simdist.scenario import OPTIMIZER, Scenario, Sweep
 from simdist.scenario.dotted_keys import check_disjoint_keys, check_method_keys
-from simdist.scenario.overrides import INTRA_SERVER_KEYS, override
+from simdist.scenario.overrides import INTRA_SERVER_KEYS, mark_default_steps, override
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, PCIE, devices
 from simdist.timing.overlap import Dataflow
 
 #: Keys whose values are shown without a ``key=`` prefix.
 _UNTITLED_KEYS = (LABEL, "optimizer", "optimizer.name")
+#: The keys that select an overlap policy.
+POLICY_KEYS = frozenset({"overlap", "overlap.policy"})
 
 
 def build_plan_scenarios(
@@ -30,20 +32,25 @@ def build_plan_scenarios(
     fixed: Mapping[str, Any],
     varied: Mapping[str, list[Any]],
     layout: SiteLayout | None = None,
+    add_defaults: Callable[[Scenario, Collection[str]], Scenario] | None = None,
 ) -> dict[str, Scenario]:
     """Return a ``simdist plan`` scenario for each combination of the ``varied`` values, keyed by a short name.
 
     The ``fixed`` overrides apply to all of them. If ``model`` is a sweep, each of its methods is combined with all
     values; seeds are dropped because they do not affect an estimate. An optimizer selected by name gets defaults for
-    its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is overridden, it is set to the period after which
-    the schedule and optimizer repeat their operations (usually 1), even for a scenario file. A ``layout`` replaces the
-    model's network, replicas and shards.
+    its required settings (:meth:`Rule.to_plan`). Unless ``steps`` is overridden, the plan chooses its steps, even for
+    a scenario file. A ``layout`` replaces the model's network, replicas and shards.
+
+    Args:
+        add_defaults: adds the defaults that depend on a combination's mesh and network, given its overridden keys. A
+            bare model has its own.
 
     Raises:
         InputError: if the model is unknown or a combination is not a valid scenario.
     """
     sweep = resolve_sweep(model)
     uses_defaults = is_bare_model(model)  # a bare model specifies no network
+    add_defaults = _add_model_defaults if uses_defaults else add_defaults
     if layout:
         layout.check_settings(fixed)
     fixed = {**sweep.fixed, **fixed}
@@ -69,16 +76,24 @@ def build_plan_scenarios(
             overrides = {**layout.build_overrides({**splits, **overrides}), **overrides}
         if uses_defaults and "network" not in overrides:
             overrides = {**_server_defaults(overrides), **overrides}
+        # A default policy decides which overlap settings are valid, so these are applied after it.
+        is_policy_open = add_defaults is not None and not overrides.keys() & POLICY_KEYS
+        last = {key: value for key, value in overrides.items() if is_policy_open and key.startswith("overlap.")}
+        first = {key: value for key, value in overrides.items() if key not in last}
         if "steps" in {*keys, *fixed, *point}:
-            scenario = override(sweep.base, _expand_optimizer(overrides, sweep.base))
-            scenarios[name] = override(scenario, {"losses.steps": scenario.steps} if scenario.losses else {})
+            scenario = override(sweep.base, _expand_optimizer(first, sweep.base))
+            scenario = override(scenario, {"losses.steps": scenario.steps} if scenario.losses else {})
         else:
-            scenarios[name] = vary_scenario(sweep.base, overrides)
-        if uses_defaults:
-            scenarios[name] = override(scenarios[name], select_schedule(scenarios[name], overrides))
-        if uses_defaults and not overrides.keys() & {"wire", "wire.params", "precision", "precision.param_dtype"}:
-            scenarios[name] = _select_mixed_precision(scenarios[name])
+            scenario = vary_scenario(sweep.base, first)
+        scenarios[name] = override(add_defaults(scenario, overrides) if add_defaults else scenario, last)
     return scenarios
+
+
+def _add_model_defaults(scenario: Scenario, given: Collection[str]) -> Scenario:
+    """Return a bare model's scenario with the overlap and precision that suit its network and GPUs."""
+    scenario = override(scenario, select_schedule(scenario, given))
+    has_precision = {"wire", "wire.params", "precision", "precision.param_dtype"} & set(given)
+    return scenario if has_precision else _select_mixed_precision(scenario)
 
 
 def _select_mixed_precision(scenario: Scenario) -> Scenario:
@@ -94,15 +109,21 @@ def _select_mixed_precision(scenario: Scenario) -> Scenario:
 
 
 def vary_scenario(base: Scenario, changes: Mapping[str, Any]) -> Scenario:
-    """Apply overrides with the defaults for planning, and set ``steps`` to one period of the resulting method."""
-    scenario = override(base, _expand_optimizer({**changes, "steps": 1}, base))
-    return override(scenario, {"steps": count_plan_steps(scenario)})
+    """Apply overrides with the defaults for planning, and leave the choice of steps to the plan."""
+    return use_default_steps(override(base, _expand_optimizer({**changes, "steps": 1}, base)))
 
 
-def count_plan_steps(scenario: Scenario) -> int:
-    """Return the number of steps after which the schedule and the optimizer repeat their operations."""
-    steps = scenario.schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
-    return math.lcm(steps, scenario.optimizer.cycle)
+def use_default_steps(scenario: Scenario) -> Scenario:
+    """Return a copy whose plan covers the start-up and a steady period (:mod:`simdist.planner.steady_period`).
+
+    Its ``steps`` are those that the schedule needs. The scenario of the estimate has those of the whole method.
+    """
+    return mark_default_steps(override(scenario, {"steps": count_schedule_steps(scenario)}))
+
+
+def count_schedule_steps(scenario: Scenario) -> int:
+    """Return the least number of steps that a plan of the scenario's schedule covers."""
+    return scenario.schedule.count_planned_steps(scenario.mesh.shape, scenario.accumulate)
 
 
 def select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any]:
@@ -110,7 +131,7 @@ def select_schedule(scenario: Scenario, given: Collection[str]) -> dict[str, Any
     if scenario.mesh.replicas == 1 or scenario.network.topology == DEFAULT_SCENARIO["network"]["topology"]:
         return {}
     changes: dict[str, Any] = {}
-    if not {"overlap", "overlap.policy"} & set(given):
+    if not POLICY_KEYS & set(given):
         changes["overlap"] = Dataflow(**scenario.overlap.model_dump(exclude={"policy"}))
     if scenario.mesh.replicas == 2 and not {"mesh", "mesh.one_hop"} & set(given):
         changes["mesh.one_hop"] = True

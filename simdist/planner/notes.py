@@ -40,17 +40,13 @@ def list_plan_notes(
         keys = [key for key in keys if only is None or key in only]
         # Estimates that differ only in speeds have the same transfers.
         method = repr({**dict(scenario), "network": scenario.network.collectives, "compute": None})
-        if keys and method not in reviewed:
+        # The review follows only a run's first steps, in which a method with a start-up does not use all settings.
+        if keys and method not in reviewed and estimate.startup is None:
             job = build_planned_job(scenario, SimulatorCache().get_task(scenario), network_built=True)
             reviewed[method] = review_transfers(scenario, job, keys, planned=True)
-        notes.append(
-            (
-                scenario,
-                merge_notes(
-                    [*estimate.notes, *list_memory_notes(estimate), *_list_guesses(scenario)], reviewed.get(method, ())
-                ),
-            )
-        )
+        startup = [] if estimate.startup is None else [estimate.startup.describe(scenario.workers)]
+        own = [*startup, *estimate.notes, *list_memory_notes(estimate), *_list_guesses(scenario)]
+        notes.append((scenario, merge_notes(own, reviewed.get(method, ()))))
     return drop_shared_notes(notes)
 
 
@@ -65,7 +61,13 @@ def _list_guesses(scenario: Scenario) -> list[str]:
 
 
 def list_baseline_notes(baseline: RunEstimate, others: Sequence[RunEstimate]) -> list[str]:
-    """Return the notes of a ranking's baseline, except those about settings that another method uses."""
+    """Return the notes of a ranking's baseline, except those about settings that another method uses.
+
+    They end with the start-up of the user's own method, since no other row has one.
+    """
     (notes,) = list_plan_notes([baseline])
     unused = set(filter(None, map(parse_unused_key, notes)))
-    return list_plan_notes([baseline, *others], only=unused)[0] if unused else notes
+    if unused:
+        notes = list_plan_notes([baseline, *others], only=unused)[0]
+    startups = (one.startup.describe(one.scenario.workers) for one in others if one.startup is not None)
+    return [*notes, *(f"as configured, {startup}" for startup in startups)]

@@ -11,6 +11,7 @@ from simdist.communication.descriptors import ReceiveOp, SendOp
 from simdist.communication.event_log import EventLog
 from simdist.engines.event.dry_run import EventDryRun, UnequalMessagesError
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT
+from simdist.planner.step_skipping import StepSkipper
 from simdist.planner.steps import StepEstimates, translate_meta_errors
 from simdist.program.mesh_shape import MeshShape
 from simdist.runs.builders import build_script, build_wiring
@@ -20,18 +21,22 @@ from simdist.schedules import Job
 from simdist.timing.event.types import Op
 
 
-def estimate_per_worker_steps(scenario: Scenario, job: Job, shortcuts: bool = True) -> StepEstimates:
+def estimate_per_worker_steps(
+    scenario: Scenario, job: Job, shortcuts: bool = True, skipper: StepSkipper | None = None
+) -> StepEstimates:
     """Record the steps of a run whose workers issue different operations, which must not depend on timing.
 
     Workers share the calls that are the same for all of them, such as the local training step.
 
     Args:
         shortcuts: whether equal blocks, micro-batches and pipelines are executed only once.
+        skipper: leaves out steps, which are then recorded without operations. The caller then limits the run's size.
     """
-    PLANNED_WORKER_PASS_LIMIT.check(scenario.workers * scenario.steps * scenario.accumulate, "mesh, steps")
+    if skipper is None:
+        PLANNED_WORKER_PASS_LIMIT.check(scenario.workers * scenario.steps * scenario.accumulate, "mesh, steps")
     with translate_meta_errors(scenario):
-        found = _run_with_shortcuts(scenario, job) if shortcuts else None
-        log, held = found or _run_workers(scenario, job, shortcuts=False)
+        found = _run_with_shortcuts(scenario, job, skipper) if shortcuts else None
+        log, held = found or _run_workers(scenario, job, skipper, shortcuts=False)
     recording = EventSteps(log)
     means, own = (
         ("bytes and utilization", "phases and FLOPs") if job.stages else ("bytes", "phases, FLOPs and utilization")
@@ -44,7 +49,7 @@ def estimate_per_worker_steps(scenario: Scenario, job: Job, shortcuts: bool = Tr
 
 
 def _run_workers(
-    scenario: Scenario, job: Job, shortcuts: bool, workers: Sequence[int] | None = None
+    scenario: Scenario, job: Job, skipper: StepSkipper | None, shortcuts: bool, workers: Sequence[int] | None = None
 ) -> tuple[EventLog, list[Mapping[str, float]]]:
     """Return the log of ``workers``, by default of all, and the bytes that each holds."""
 
@@ -52,23 +57,27 @@ def _run_workers(
         return scenario.schedule.kind(step), job.updates_average(step), job.measures(step)
 
     script = build_script(scenario, job)
+    if skipper is not None:
+        script = replace(script, program=skipper.wrap(script.program))
     wiring = build_wiring(scenario)
     dry_run = EventDryRun(script, scenario.mesh.shape, wiring, scenario.seed, step_kind, shortcuts, workers)
     return dry_run.log, list(dry_run.run())
 
 
-def _run_with_shortcuts(scenario: Scenario, job: Job) -> tuple[EventLog, list[Mapping[str, float]]] | None:
+def _run_with_shortcuts(
+    scenario: Scenario, job: Job, skipper: StepSkipper | None
+) -> tuple[EventLog, list[Mapping[str, float]]] | None:
     """Like :func:`_run_workers`, but return None if the shortcuts turn out not to apply."""
     mesh = scenario.mesh.shape
     with suppress(UnequalMessagesError):
         # Under such a schedule, one worker of a stage represents the others, as it does all workers in lockstep.
         if scenario.schedule.uniform and 1 < mesh.stages < mesh.workers and job.task.scale_costs is None:
             first = mesh.group("stages", 0)
-            log, held = _run_workers(scenario, job, True, first)
+            log, held = _run_workers(scenario, job, skipper, True, first)
             if _is_self_contained(log, first):
                 _copy_first_pipeline(log, mesh)
                 return log, [held[mesh.place("stages", worker)] for worker in range(mesh.workers)]
-        return _run_workers(scenario, job, shortcuts=True)
+        return _run_workers(scenario, job, skipper, shortcuts=True)
     return None
 
 

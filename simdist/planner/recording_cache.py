@@ -22,6 +22,7 @@ from simdist.planner.cache_entries import (
 from simdist.planner.steps import StepEstimates
 from simdist.runs.code_hash import find_references
 from simdist.scenario import Scenario
+from simdist.scenario.overrides import has_default_steps
 from simdist.scenario.stacking import iter_settings
 from simdist.settings import is_built_in
 from simdist.workloads.decoder import Decoder
@@ -55,12 +56,20 @@ def load_or_record(scenario: Scenario, record: Callable[[], StepEstimates]) -> S
     for warning in caught:
         warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
     if not caught:  # a later question would miss the warnings
-        write_entry(key, {"steps": serialize_steps(recorded.recording), "held": recorded.held, "notes": recorded.notes})
+        startup = [(serialize_steps(part), repeats) for part, repeats in recorded.startup]
+        steps = serialize_steps(recorded.recording)
+        write_entry(key, {"steps": steps, "held": recorded.held, "notes": recorded.notes, "startup": startup})
     return recorded
 
 
 def _parse_estimates(data: dict[str, Any]) -> StepEstimates:
-    return StepEstimates(parse_steps(data["steps"]), data["held"], tuple(data["notes"]))
+    startup = tuple((parse_steps(part), repeats) for part, repeats in data["startup"])
+    return StepEstimates(parse_steps(data["steps"]), data["held"], tuple(data["notes"]), startup)
+
+
+def normalize_steps(scenario: Scenario) -> Scenario:
+    """Return a scenario that is equal before and after a plan has chosen its steps, as the key of a cache."""
+    return scenario.model_copy(update={"steps": 0}) if has_default_steps(scenario) else scenario
 
 
 def find_recording_key(scenario: Scenario) -> str | None:
@@ -69,5 +78,5 @@ def find_recording_key(scenario: Scenario) -> str | None:
         return None
     if not all(map(is_built_in, iter_settings(scenario))):
         return None
-    settings = scenario.model_dump(mode="json", exclude=_TIMING_SECTIONS)
+    settings = normalize_steps(scenario).model_dump(mode="json", exclude=_TIMING_SECTIONS)
     return None if find_references(settings) else build_key(settings, scenario.lockstep)

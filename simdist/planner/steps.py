@@ -19,6 +19,7 @@ from torch import Tensor
 from simdist.communication.descriptors import StepOps
 from simdist.engines.dry_run import make_meta_engine, make_meta_worker, meta_random_mode
 from simdist.errors import InputError, ProgramError, SimdistError
+from simdist.planner.step_skipping import StepSkipper
 from simdist.program.transfer_labels import BLOCKED_PASSES
 from simdist.runs.builders import apply_wire_settings, build_program, build_wiring
 from simdist.runs.replay.lockstep import LockstepSteps
@@ -37,7 +38,7 @@ class StepSeconds:
     """The simulated times of one step: the ``steps.parquet`` columns and the duration of each phase.
 
     Attributes:
-        collectives: the number of sequential collectives on each mesh axis. Fused collectives count once.
+        collectives: the number of collectives on each mesh axis. Fused collectives count once.
         sent: bytes sent by all workers.
     """
 
@@ -55,24 +56,36 @@ class StepEstimates(NamedTuple):
 
     Attributes:
         held: bytes held after the last step, by category, for each worker, or once if all are alike.
+        startup: the steps before ``recording``, as consecutive parts with the number of times that each occurs.
     """
 
     recording: RecordedSteps
     held: Sequence[Mapping[str, float]]
     notes: tuple[str, ...] = ()
+    startup: tuple[tuple[RecordedSteps, int], ...] = ()
+
+    @property
+    def all_ops(self) -> Sequence[StepOps]:
+        """The busiest worker's operations in the start-up and afterwards, all of which need memory."""
+        return [*(ops for part, _ in self.startup for ops in part.busiest_ops), *self.recording.busiest_ops]
 
 
-def estimate_uniform_steps(scenario: Scenario, job: Job, shortcuts: bool = True) -> StepEstimates:
+def estimate_uniform_steps(
+    scenario: Scenario, job: Job, shortcuts: bool = True, skipper: StepSkipper | None = None
+) -> StepEstimates:
     """Record each step's operations by running one worker, for runs where all workers do the same.
 
     Args:
         shortcuts: whether equal blocks and micro-batches are executed only once.
+        skipper: leaves out steps, which are then recorded without operations.
     """
     wiring = build_wiring(scenario)
     if job.task.tensor_split:
         program = build_program(scenario, job)
     else:
         program = apply_wire_settings(scenario.schedule.program(job), scenario)
+    if skipper is not None:
+        program = skipper.wrap(program)
     mesh, seed, last = scenario.mesh.shape, scenario.seed, scenario.steps
     ops: list[StepOps] = []
     with (
@@ -91,6 +104,9 @@ def estimate_uniform_steps(scenario: Scenario, job: Job, shortcuts: bool = True)
                 continue
             watched.read = False
             (outcome,) = engine.steps(step, step)
+            if skipper is not None and step in skipper.skipped:
+                ops.append(())
+                continue
             if kind in reusable and not watched.read and outcome.ops != ops[reusable[kind] - 1]:
                 raise InputError(
                     f"schedule {scenario.schedule.name!r}: got kind() {kind[0]!r} for steps {reusable[kind]} and "

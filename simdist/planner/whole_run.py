@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 import math
-from functools import reduce
 
 from simdist.machine.limits import PLANNED_WORKER_PASS_LIMIT, RECORDED_STEP_LIMIT
 from simdist.planner.core import RunEstimate, build_planned_job, plan_task
 from simdist.planner.lazy_fields import replace_lazily
+from simdist.planner.step_patterns import (
+    CUSTOM_CHECKED_STEPS,
+    combine_patterns,
+    list_custom_methods,
+    list_method_patterns,
+)
 from simdist.program.step_pattern import StepPattern
 from simdist.results.io.repetition import Repetition
 from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
-from simdist.schedules import Job
-from simdist.settings import is_built_in
 from simdist.workloads.workload import Task
 
 #: A sample of steps that do not repeat has at least this many steps and this many periods, if the mesh allows it.
 _SAMPLE_STEPS = 240
 _SAMPLE_PERIODS = 8
-#: Steps after the cycle in which a user's class must follow its declared pattern.
-_CUSTOM_CHECKED_STEPS = 100
 
 
 def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, RepeatedSteps]:
@@ -34,8 +35,9 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
         InputError: if the scenario cannot be planned, or too many of its steps differ.
     """
     job = build_planned_job(scenario, task, network_built=False)
-    pattern = _find_pattern(scenario, job)
-    checked = _CUSTOM_CHECKED_STEPS if list_custom_methods(scenario) else 1
+    rounds = scenario.schedule.find_step_pattern(scenario.mesh.shape, job.steps)
+    pattern = rounds.combine(combine_patterns(list_method_patterns(scenario, job, rounds)))
+    checked = CUSTOM_CHECKED_STEPS if list_custom_methods(scenario) else 1
     while True:
         repetition = _choose_repetition(scenario, pattern, checked)
         steps = scenario.steps - repetition.added_steps
@@ -51,31 +53,6 @@ def plan_whole_run(scenario: Scenario, task: Task) -> tuple[RunEstimate, Repeate
     outdated = scenario.schedule.review_plan(job) if repetition.sampled else []
     notes = tuple(note for note in job.notes if note not in outdated)
     return replace_lazily(estimate, notes=notes), RepeatedSteps(estimate.recorded_steps, repetition)
-
-
-def list_custom_methods(scenario: Scenario) -> list[str]:
-    """Return the names of the user's own schedule, optimizer and compressor classes in a scenario."""
-    compressors = [part for _, method in scenario.compression if method for part in method.list_compressors()]
-    parts = scenario.schedule, scenario.optimizer.unwrap(), *compressors
-    return [type(part).__name__ for part in parts if part and not is_built_in(part)]
-
-
-def _find_pattern(scenario: Scenario, job: Job) -> StepPattern:
-    """Combine the patterns of the schedule, the optimizers, the compressors and the weight average."""
-    schedule = scenario.schedule
-    rounds = schedule.find_step_pattern(scenario.mesh.shape, job.steps)
-    outer = schedule.averages("replicas", job)
-    patterns = [rounds, job.rule.step_pattern]
-    if job.compressions.shards is not None:
-        patterns.append(job.compressions.shards.step_pattern)
-    if job.swa is not None:
-        patterns.append(StepPattern(job.swa.every, job.swa.start))
-    for part in (outer.rule if schedule.sends_changes else None, outer.compressions.replicas):
-        if part is not None:  # outer methods count synchronizations instead of steps
-            period, startup, ending, random = part.step_pattern
-            every = rounds.period
-            patterns.append(StepPattern(period * every, rounds.startup + startup * every, ending * every, random))
-    return reduce(StepPattern.combine, patterns)
 
 
 def _choose_repetition(scenario: Scenario, pattern: StepPattern, checked: int) -> Repetition:

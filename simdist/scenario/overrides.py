@@ -14,7 +14,8 @@ share no keys, because a learning rate does not transfer between optimizers.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from copy import copy
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
 
@@ -140,7 +141,22 @@ def override(scenario: S, changes: Mapping[str, Any]) -> S:
         _reset_dependents(scenario, data, key, value)
     for key in sorted(changes, key=lambda key: key.count(".")):
         _set_nested(data, key.split("."), changes[key], key)
-    return keep_attached_config(scenario, validate_settings(type(scenario), data))
+    changed = validate_settings(type(scenario), data)
+    if "steps" not in changes and has_default_steps(scenario):
+        changed = mark_default_steps(changed)
+    return keep_attached_config(scenario, changed)
+
+
+def has_default_steps(scenario: Scenario | Conditions) -> bool:
+    """Return whether a plan of this scenario chooses its own steps."""
+    return getattr(scenario, "_has_default_steps", False)
+
+
+def mark_default_steps(scenario: S) -> S:
+    """Return a copy whose plans choose their own steps, until ``steps`` is overridden."""
+    marked = copy(scenario)
+    cast("Scenario", marked)._has_default_steps = True
+    return marked
 
 
 def _reset_dependents(settings: Any, data: Any, key: str, value: Any) -> None:

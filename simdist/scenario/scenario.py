@@ -147,6 +147,9 @@ class Scenario(Settings):
     checkpoint: CheckpointSettings = Field(default_factory=CheckpointSettings)
     losses: Coerced[LossSettings] | None = None
 
+    #: Whether a plan chooses its own steps. Overriding ``steps`` clears this, and training ignores it.
+    _has_default_steps: bool = False
+
     _upgrade = model_validator(mode="before")(pin_release_behavior)
 
     @model_validator(mode="after")

@@ -232,6 +232,8 @@ def _note_cycles(scenario: Scenario, planned: bool) -> Iterator[str]:
 
     For an estimate without training (``planned``), also warn if the steps are not a whole number of periods.
     """
+    if planned and scenario._has_default_steps:
+        return
     steps = scenario.steps
     for key, method in (("schedule", scenario.schedule), ("optimizer", scenario.optimizer)):
         if steps < method.cycle or (planned and steps % method.cycle):

@@ -362,8 +362,9 @@ def test_servers_keep_their_links_where_another_network_joins_them() -> None:
 )
 def test_a_plan_looks_at_as_many_steps_as_differ(changes: dict[str, Any], steps: int) -> None:
     """A step without the meeting of DiLoCo's replicas would seem to send nothing between them."""
-    (scenario,) = build_plan_scenarios("gpt2-124m", changes, {}).values()
-    assert scenario.steps == steps
+    (scenario,) = build_plan_scenarios("gpt2-124m", {**changes, "workload.depth": 1}, {}).values()
+    estimate = plan(scenario)
+    assert estimate.steps == estimate.scenario.steps == steps
 
 
 def test_the_point_that_cannot_be_planned_is_named(call: Call, tmp_path: Path) -> None:

@@ -53,6 +53,23 @@ def test_a_toy_keeps_the_settings_that_the_user_has_chosen(replace):
     assert (scenario.overlap.policy, scenario.computes_in) == ("none", "float32")
 
 
+@pytest.mark.parametrize("is_varied", [False, True])
+@pytest.mark.parametrize("given", [{}, {"steps": 2}])
+@pytest.mark.parametrize(("source", "model"), [("gpt2-124m", {}), (Scenario(**TOY), MODEL)])
+def test_overlap_settings_are_checked_against_the_policy_that_the_plan_selects(source, model, given, is_varied):
+    def build(fixed, sites=2):
+        varied = {"overlap.buckets": [2]} if is_varied else {}
+        fixed = {**model, **given, **fixed, **({} if is_varied else {"overlap.buckets": 2})}
+        (scenario,) = build_plan_points(source, fixed, varied, SiteLayout(sites, 2, "1Gbit/s")).values()
+        return scenario
+
+    assert build({}).overlap.buckets == 2
+    assert build({}).overlap == build({"overlap.policy": "dataflow"}).overlap
+    for fixed, sites in (({"overlap.policy": "fsdp"}, 2), ({}, 1)):
+        with pytest.raises(InputError, match=r"overlap\.buckets"):
+            build(fixed, sites)
+
+
 def test_a_schedule_that_sends_models_computes_in_bf16_and_sends_the_same_bytes(replace):
     scenario, _ = replace(Scenario(**TOY, schedule="gossip"))
     assert (scenario.computes_in, scenario.codecs["params"], scenario.codecs["grads"]) == ("bfloat16", "fp32", "fp32")

@@ -5,16 +5,25 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, zip_longest
 
 import numpy as np
 
-from simdist.communication.descriptors import CollectiveOp, ComputeOp, SleepOp, StepOps, split_wave_stages
+from simdist.communication.descriptors import (
+    CollectiveOp,
+    ComputeOp,
+    ReceiveOp,
+    SendOp,
+    SleepOp,
+    StepOps,
+    WaveOps,
+    split_wave_stages,
+)
 from simdist.communication.event_log import EventLog
-from simdist.communication.ledger import Ledger, LedgerEntry
+from simdist.communication.ledger import Ledger
 from simdist.engines.event.periodic_replay import PeriodicReplay, Skip, restore_skipped, split_at_receives
 from simdist.engines.event.step_replay import StepReplay, drop_diagnostics
 from simdist.errors import DeadlockError
@@ -36,6 +45,9 @@ from simdist.timing.event.worker_roles import AsymmetryError, WorkerRoles
 from simdist.timing.graph.tasks import StepGraph
 from simdist.timing.overlap.barriers import has_known_barriers
 from simdist.timing.shared_results import SharedResults
+
+#: The sender, receiver and tag of messages.
+_Channel = tuple[int | None, int, str | None]
 
 
 class EventSteps(RecordedSteps):
@@ -82,17 +94,55 @@ class EventSteps(RecordedSteps):
     def repeat(self, repetition: Repetition) -> EventSteps:
         if not repetition.added_steps:
             return self
+        steps = repetition.expand_items(range(1, self.count_steps() + 1))
+        return EventSteps(self._join_steps(steps))
+
+    def select(self, steps: Sequence[int]) -> EventSteps:
+        log = self._join_steps(steps)
+        # An asynchronous pipeline receives a message in a later step than the one that sends it.
+        earlier = self._count_messages(range(1, steps[0]))
+        unreceived = earlier.copy()
+        unreceived.update(self._count_messages(steps))
+        if not +earlier and not +unreceived:
+            return EventSteps(log)
+        closed = EventLog(len(log.wave_indices))
+        closed.ended = log.ended
+        for worker in range(len(log.wave_indices)):
+            for step, waves in log.iter_steps(worker):
+                kept = [_drop_receives(log.waves[wave], worker, earlier) for wave in waves]
+                if step == len(steps):
+                    channels = (channel for channel in unreceived.elements() if channel[1] == worker)
+                    kept += [(ReceiveOp(source, tag),) for source, _, tag in channels]
+                closed.wave_indices[worker].extend(map(closed.intern_wave, filter(None, kept)))
+                closed.add_reports(worker, [(step, {})])
+        return EventSteps(closed)
+
+    def _count_messages(self, steps: Sequence[int]) -> Counter[_Channel]:
+        """Return by channel how many more messages these steps send than they receive."""
+        counts = Counter[_Channel]()
+        for worker in range(len(self._log.wave_indices)):
+            recorded = self._split_steps(worker)
+            for wave, count in Counter(chain.from_iterable(recorded[step - 1] for step in steps)).items():
+                for op in self._waves[wave]:
+                    if isinstance(op, SendOp):
+                        counts[worker, op.to, op.tag] += count
+                    elif isinstance(op, ReceiveOp):
+                        counts[op.source, worker, op.tag] -= count
+        return counts
+
+    def _join_steps(self, steps: Sequence[int]) -> EventLog:
+        """Return the log of these steps, followed by the waves after the last step."""
         log = self._log
-        expanded = EventLog(len(log.wave_indices))
-        expanded.waves = log.waves
-        expanded.ended = log.ended
-        for worker, issued in enumerate(expanded.wave_indices):
+        joined = EventLog(len(log.wave_indices))
+        joined.waves = log.waves
+        joined.ended = log.ended
+        for worker, issued in enumerate(joined.wave_indices):
             *recorded, rest = self._split_steps(worker)
-            for step, waves in enumerate(repetition.expand_items(recorded), 1):
-                issued.extend(waves)
-                expanded.add_reports(worker, [(step, {})])
+            for number, step in enumerate(steps, 1):
+                issued.extend(recorded[step - 1])
+                joined.add_reports(worker, [(number, {})])
             issued.extend(rest)
-        return EventSteps(expanded)
+        return joined
 
     def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
         if mesh.stages == 1:
@@ -225,18 +275,6 @@ class EventReplay(Replay):
         ends[:, -1] = latest
         return ends
 
-    def count_sequential_transfers(self, entries: Collection[LedgerEntry]) -> list[int]:
-        groups = {entry.workers for entry in entries}
-        transfers = {
-            (step, entry.op, entry.workers, span)
-            for step, entry, span in self.ledger.iter_rows()
-            if entry.workers in groups
-        }
-        counts = np.zeros((len(self._rows), self._mesh.workers), dtype=np.int64)
-        for (step, op, workers), count in Counter(transfer[:3] for transfer in transfers).items():
-            counts[step - 1, workers[:1] if op == "send" else workers] += count
-        return [int(count) for count in counts.max(axis=1)]
-
     @cached_property
     def timelines(self) -> list[StepTimeline]:
         worker = self._followed
@@ -253,6 +291,17 @@ class EventReplay(Replay):
             wave = event.places[event.members.index(worker)].wave
             spans[step].append(OpSpan(wave, event.op, event.start - starts[step], event.end - starts[step]))
         return [_build_timeline(spans[step], starts[step + 1] - starts[step]) for step in range(len(self._rows))]
+
+
+def _drop_receives(wave: WaveOps, worker: int, counts: Counter[_Channel]) -> WaveOps:
+    """Return a wave without the receives that ``counts`` has for their channels, and take these from ``counts``."""
+    kept = []
+    for op in wave:
+        if isinstance(op, ReceiveOp) and counts[op.source, worker, op.tag] > 0:
+            counts[op.source, worker, op.tag] -= 1
+        else:
+            kept.append(op)
+    return tuple(kept)
 
 
 def _build_timeline(spans: list[OpSpan], seconds: float) -> StepTimeline:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -10,8 +10,8 @@ import numpy as np
 
 from simdist.communication.algorithms import Plan
 from simdist.communication.descriptors import StepOps
-from simdist.communication.ledger import Ledger, LedgerEntry
-from simdist.program.mesh_shape import MeshShape, parse_axis
+from simdist.communication.ledger import Ledger
+from simdist.program.mesh_shape import MeshShape
 from simdist.results.io.operation_log import ProgramFile
 from simdist.results.io.repetition import Repetition
 from simdist.results.io.schemas import Column
@@ -55,6 +55,9 @@ class LockstepSteps(RecordedSteps):
 
     def repeat(self, repetition: Repetition) -> LockstepSteps:
         return LockstepSteps(repetition.expand_items(self._program))
+
+    def select(self, steps: Sequence[int]) -> LockstepSteps:
+        return LockstepSteps([self._program[step - 1] for step in steps])
 
     def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:
         return sum_useful_seconds(self._program, model)
@@ -123,14 +126,6 @@ class LockstepReplay(Replay):
             timelines.append(StepTimeline(spans, start, timing.duration, timing.collectives))
             previous = timing
         return timelines
-
-    def count_sequential_transfers(self, entries: Collection[LedgerEntry]) -> list[int]:
-        axes = {entry.axis for entry in entries}
-        counts = {
-            timing: sum(count for axis, count in timing.collectives.items() if parse_axis(axis)[0] in axes)
-            for timing in self._list_timings()
-        }
-        return [counts[times.timing] for times in self.times]
 
     def release(self) -> None:
         """Keep each task's first start and last end and the chosen algorithms, but not the simulator's caches."""

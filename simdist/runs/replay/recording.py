@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from simdist.communication.descriptors import StepOps
-from simdist.communication.ledger import Ledger, LedgerEntry
+from simdist.communication.ledger import Ledger
 from simdist.network.network import Network
 from simdist.program.mesh_shape import MeshShape
 from simdist.results.io.operation_log import Recording
@@ -63,7 +63,7 @@ class StepTimeline:
 
     Attributes:
         start, end: when the worker starts and ends the step, on the scale of ``spans``.
-        collectives: the number of sequential collectives on each mesh axis. Fused collectives count once.
+        collectives: the number of collectives on each mesh axis. Fused collectives count once.
     """
 
     spans: Sequence[OpSpan]
@@ -107,13 +107,6 @@ class Replay(ABC):
     def timelines(self) -> list[StepTimeline]:
         """The operations of the busiest worker in each step, with their times."""
 
-    @abstractmethod
-    def count_sequential_transfers(self, entries: Collection[LedgerEntry]) -> list[int]:
-        """Return for each step the most transfers that a worker has in the process groups of some ledger entries.
-
-        Fused collectives count once, and each bucket of a split one counts. A message counts for its sender.
-        """
-
     def list_sent(self) -> list[int]:
         """Return the bytes that all workers send in each step."""
         by_step = self.ledger.sum_bytes_by_step()
@@ -151,6 +144,13 @@ class RecordedSteps(ABC):
     @abstractmethod
     def repeat(self, repetition: Repetition) -> RecordedSteps:
         """Return the recording in which the cycle of ``repetition`` is repeated."""
+
+    @abstractmethod
+    def select(self, steps: Sequence[int]) -> RecordedSteps:
+        """Return a recording of the steps with these numbers, from 1, which may repeat.
+
+        Messages from earlier steps count as received, and those for later steps are received at the end.
+        """
 
     @abstractmethod
     def sum_useful_seconds(self, model: ComputeModel, mesh: MeshShape) -> float:

@@ -40,6 +40,9 @@ class LocalSGD(OuterLoopSchedule):
     def cycle(self) -> int:
         return self.warmup + self.every
 
+    def count_planned_steps(self, mesh: MeshShape, micro_batches: int) -> int:
+        return self.every
+
     def find_step_pattern(self, mesh: MeshShape, steps: int) -> StepPattern:
         return StepPattern(self.every, max(self.warmup, super().find_step_pattern(mesh, steps).startup))
 

@@ -66,6 +66,10 @@ class QSR(OuterLoopSchedule):
         note = f"schedule: {self.name} is local SGD under a constant learning rate; set lr_schedule.shape=cosine"
         return super().review(job) + ([note] if job.lr_schedule.shape == "constant" else [])
 
+    def review_plan(self, job: Job) -> list[str]:
+        note = "schedule: the estimate covers only the first, shortest round; set steps to the length of the run"
+        return super().review_plan(job) + ([note] if job.steps <= self.every else [])
+
     def program(self, job: Job) -> QSRProgram:
         return QSRProgram(job, self)
 

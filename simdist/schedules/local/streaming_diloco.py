@@ -65,6 +65,7 @@ class StreamingDiLoCo(DiLoCo):
     delay: NonNegativeInt = 1
     alpha: Fraction = 0.5
 
+    drains: ClassVar[bool] = True
     conflicts: ClassVar[Conflicts] = {"schedule.membership": "never synchronizes the whole model at once"}
 
     @model_validator(mode="after")

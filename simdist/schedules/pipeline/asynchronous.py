@@ -43,6 +43,7 @@ class AsyncSchedule(Schedule):
 
     uniform: ClassVar[bool] = False
     supports_stages: ClassVar[bool] = True
+    drains: ClassVar[bool] = True
     conflicts: ClassVar[Conflicts] = {"gradient_rule": "updates its weights while micro-batches are in flight"}
 
     def list_conflicts(self) -> Conflicts:
