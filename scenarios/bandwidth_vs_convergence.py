@@ -51,12 +51,12 @@ BEST: dict[str, Rule] = {
 def scenario() -> Scenario:
     return Scenario(
         name="bandwidth-vs-convergence",
-        steps=200,
+        steps=120,
         # The pinned PyTorch sources are the same text under every Python version.
         workload=ByteGPT(width=96, depth=4, heads=4, context=64, batch=4, validation_batches=64, corpus="torch"),
         mesh=MeshSettings(replicas=2, shards=4, one_hop=True),
         optimizer=BEST["AdamW"],
-        lr_schedule=LearningRate(warmup=20, shape="cosine", final=0.0),
+        lr_schedule=LearningRate(warmup=12, shape="cosine", final=0.0),
         wire=WireSettings(params="bf16", grads="bf16", factors="bf16", statistics="fp32"),
         # Two sites, here called islands, with slower links inside than the GPU servers of `Sites` have.
         network=TwoLevel(
@@ -66,8 +66,8 @@ def scenario() -> Scenario:
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
         overlap=Dataflow(),
         engine=EngineSettings(name="ray", block="stacked"),
-        evaluation=EvaluationSettings(every=20),
-        diagnostics=DiagnosticsSettings(every=10),
+        evaluation=EvaluationSettings(every=12),
+        diagnostics=DiagnosticsSettings(every=12),
     )
 
 

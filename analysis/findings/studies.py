@@ -123,7 +123,7 @@ def _in_equal_time() -> Methods:
 def _main_job() -> Scenario:
     job = bandwidth_vs_convergence.scenario()
     plain = {"overlap": "none", "mesh.one_hop": False}  # retime.py times the same steps under the better schedule
-    return override(FIRST.base, {"workload": job.workload, "steps": job.steps, "evaluation.every": 20, **plain})
+    return override(FIRST.base, {"workload": job.workload, "steps": 200, "evaluation.every": 20, **plain})
 
 
 def _alone(base: Scenario) -> Scenario:

@@ -50,13 +50,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trials", type=Path, default=TRIALS, help="the CSV file to read and extend")
     measure = partial(measure_loss, parser.parse_args(arguments).trials)
-    for method in design.METHODS:
-        chosen = design.select_trial(method, measure)
-        plain = measure(design.Trial(method, design.PLAIN_BITS))
+    for chosen in design.select_trials(measure):
+        plain = measure(design.Trial(chosen.method, design.PLAIN_BITS))
         print(
-            f"{method}: {chosen.bits}-bit at {chosen.lr_factor:.2f} times the learning rate, "
-            f"loss {measure(chosen):.3f} ({plain:.3f} in 16 bits)",
-            flush=True,
+            f"{chosen.method}: {chosen.bits}-bit at {chosen.lr_factor:.2f} times the learning rate, "
+            f"loss {measure(chosen):.3f} ({plain:.3f} in 16 bits)"
         )
 
 

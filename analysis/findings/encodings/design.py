@@ -35,11 +35,21 @@ class Trial(NamedTuple):
     lr_factor: float = 1.0
 
 
-def select_trial(method: str, measure_loss: Callable[[Trial], float]) -> Trial:
-    """Return the cheapest encoding that keeps a method's loss, with the best learning rate for it."""
+def select_trials(measure_loss: Callable[[Trial], float]) -> list[Trial]:
+    """Return the demo's runs: each method at its cheapest encoding, and the best 16-bit method for one site alone."""
+    encoded = [_select_encoding(method, measure_loss) for method in METHODS]
+    plain = min((Trial(method, PLAIN_BITS) for method in METHODS), key=measure_loss)
+    return [_retune(trial, measure_loss) for trial in dict.fromkeys([*encoded, plain])]
+
+
+def _select_encoding(method: str, measure_loss: Callable[[Trial], float]) -> Trial:
     limit = measure_loss(Trial(method, PLAIN_BITS)) + TOLERANCE
-    bits = next((bits for bits in CODECS if measure_loss(Trial(method, bits)) <= limit), PLAIN_BITS)
-    return min((Trial(method, bits, factor) for factor in LR_FACTORS), key=measure_loss)
+    ladder = (Trial(method, bits) for bits in (*CODECS, PLAIN_BITS))
+    return next(trial for trial in ladder if measure_loss(trial) <= limit)
+
+
+def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
+    return min((trial._replace(lr_factor=factor) for factor in LR_FACTORS), key=measure_loss)
 
 
 def build_scenario(trial: Trial) -> Scenario:
