@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
+
+#: For each width that divides a byte, the integer dtype that has one byte for each of a packed byte's numbers.
+_WORDS = {1: torch.int64, 2: torch.int32, 4: torch.int16, 8: torch.uint8}
 
 
 def pack(numbers: Tensor, bits: int) -> Tensor:
@@ -35,10 +40,19 @@ def unpack(data: Tensor, bits: int, count: int) -> Tensor:
     >>> unpack(pack(torch.tensor([5, 0, 7, 2]), 3), 3, 4).tolist()
     [5, 0, 7, 2]
     """
-    if bits in (1, 2, 4, 8):
-        shifts = torch.arange(0, 8, bits, dtype=torch.uint8, device=data.device)
-        numbers: Tensor = (data.unsqueeze(-1) >> shifts).bitwise_and(2**bits - 1).flatten(-2)
-        return numbers[..., :count]
+    if bits in _WORDS:
+        words = _tabulate_bytes(bits, data.device).index_select(0, data.flatten().int())
+        return words.view(torch.uint8).view(*data.shape[:-1], data.shape[-1] * 8 // bits)[..., :count]
     ones = unpack(data, 1, count * bits).long().unflatten(-1, (count, bits))
     summed: Tensor = (ones << torch.arange(bits, device=data.device)).sum(-1)
     return summed
+
+
+@cache
+def _tabulate_bytes(bits: int, device: torch.device) -> Tensor:
+    """Return the numbers in each possible byte as the bytes of one word, ``[256]``.
+
+    Looking them up is several times faster on a CPU than shifts, which broadcast over a short last dimension.
+    """
+    numbers = [[(byte >> shift) & (2**bits - 1) for shift in range(0, 8, bits)] for byte in range(256)]
+    return torch.tensor(numbers, dtype=torch.uint8, device=device).view(_WORDS[bits]).flatten()

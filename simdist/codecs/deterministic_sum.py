@@ -14,7 +14,8 @@ def tree_sum(x: Tensor) -> Tensor:
     """
     x = x.double()
     while x.shape[-1] > 1:
-        x = pad(x, (0, x.shape[-1] % 2))
+        if x.shape[-1] % 2:
+            x = pad(x, (0, 1))
         low, high = x.chunk(2, -1)
         x = low + high
     return x[..., 0]

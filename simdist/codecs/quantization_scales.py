@@ -28,7 +28,8 @@ def split_buckets(x: Tensor, bucket: int) -> Tensor:
     """
     length = x.shape[-1]
     size = min(bucket, length)
-    rows: Tensor = pad(x, (0, -length % size)).unflatten(-1, (-1, size))
+    padded = pad(x, (0, -length % size)) if length % size else x
+    rows: Tensor = padded.unflatten(-1, (-1, size))
     return rows
 
 

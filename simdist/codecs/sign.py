@@ -57,8 +57,8 @@ class Sign(Codec):
 
     def decode(self, payload: Payload, length: int, dtype: torch.dtype, noise: Noise) -> Tensor:
         negative, scale = payload
-        scale = scale.to(dtype)
-        return torch.where(unpack(negative, 1, length) > 0, -scale, scale)
+        # On a CPU, ``torch.where`` takes several times as long.
+        return (1 - 2 * unpack(negative, 1, length).to(dtype)) * scale.to(dtype)
 
     def encode_cost(self, sent: Messages) -> CodingCost:
         # A separate kernel computes the norm first.
