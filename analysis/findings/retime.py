@@ -19,6 +19,7 @@ import pandas as pd
 
 from analysis.findings import real_size, studies
 from analysis.findings.intervals import design as intervals
+from analysis.findings.intervals.training import replace_rows
 from analysis.findings.recipes import design as recipes
 from analysis.findings.recipes import outcomes
 from analysis.findings.recompute import HERE
@@ -39,12 +40,13 @@ def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
 
 def time_large(folder: Path) -> None:
     """Time the main job."""
-    times = measure_methods(apply_schedule(studies.large()), studies.BANDWIDTHS)
+    scenarios = apply_schedule(studies.large())
+    times = measure_methods(scenarios, studies.BANDWIDTHS)
     _write(
         times.assign(step=1, seconds=times.step_seconds)[["method", "bandwidth", "step", "seconds"]],
         folder / "overlapped.csv",
     )
-    _write_one_site(apply_schedule(bandwidth_vs_convergence.sweep()), folder)
+    _write_one_site({label: scenarios[label] for label in bandwidth_vs_convergence.BEST}, folder)
 
 
 def time_token_budgets(folder: Path) -> None:
@@ -54,18 +56,37 @@ def time_token_budgets(folder: Path) -> None:
     _write_one_site(scenarios, folder)
 
 
-def time_recipes(folder: Path, quick: bool = False) -> None:
-    """Time the recipe study, and plan its baseline, MuLoCo and its front, which depends on ``budgets.csv``."""
+def time_recipes(folder: Path, quick: bool = False, keep: bool = False) -> None:
+    """Time the arms in the recipe study's ``budgets.csv``, and plan the baseline, MuLoCo, quantized Muon and the front.
+
+    Args:
+        keep: Whether to keep the existing rows, and add only those of missing arms.
+    """
+    times_file = folder / "step_times.csv"
+    plans_file = folder / "plans.csv"
+    if not keep:
+        times_file.unlink(missing_ok=True)
+        plans_file.unlink(missing_ok=True)
     scenarios: dict[str, Scenario] = {}
-    for label in recipes.build_arms():
+    for label in list_methods(folder / "budgets.csv"):
         scenarios |= apply_schedule(recipes.build_study(label, {}, quick))
-    times = measure_methods(scenarios, _RATES)
-    _write(times, folder / "step_times.csv")
-    _write_one_site({label: scenarios[label] for label in recipes.EXACT}, folder)
-    endings = outcomes.summarize_endings(add_times(pd.read_csv(folder / "budgets.csv"), times))
-    labels = dict.fromkeys([recipes.BASELINE, recipes.LOCAL, *endings.index[endings.front | endings.recipe_front]])
-    plans = real_size.plan_arms(recipes.build_settings, [*labels], recipes.EXACT, quick)
-    _write(pd.DataFrame(plans), folder / "plans.csv")
+    if not times_file.exists():
+        _write_one_site({label: scenarios[label] for label in recipes.EXACT}, folder)
+    for label, scenario in scenarios.items():
+        if label not in list_methods(times_file):
+            replace_rows(times_file, label, measure_methods({label: scenario}, _RATES))
+    endings = outcomes.summarize_endings(add_times(pd.read_csv(folder / "budgets.csv"), pd.read_csv(times_file)))
+    shown = endings.front | endings.recipe_front | endings.index.str.startswith(recipes.QUANTIZED_MUON)
+    for label in dict.fromkeys([*recipes.EXACT, recipes.LOCAL, *endings.index[shown]]):
+        if label not in list_methods(plans_file):
+            exact = [label] if label in recipes.EXACT else []
+            plans = real_size.plan_arms(recipes.build_settings, [label], exact, quick)
+            replace_rows(plans_file, label, pd.DataFrame(plans))
+
+
+def list_methods(file: Path) -> list[str]:
+    """Return the methods that have rows in a CSV file, which need not exist."""
+    return list(pd.read_csv(file).method.unique()) if file.exists() else []
 
 
 def time_intervals(folder: Path) -> None:

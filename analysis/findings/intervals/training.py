@@ -41,12 +41,13 @@ def train_arm(arm: design.Arm, out: Path, results: Path, quick: bool = False) ->
         }
         for run in runs
     ]
-    _replace_rows(results / "losses.csv", arm.label, pd.DataFrame(losses))
+    replace_rows(results / "losses.csv", arm.label, pd.DataFrame(losses))
     # This file marks the arm as finished, so it comes last.
-    _replace_rows(results / "tuning.csv", arm.label, pd.DataFrame(tuning(folder)))
+    replace_rows(results / "tuning.csv", arm.label, pd.DataFrame(tuning(folder)))
 
 
-def _replace_rows(file: Path, label: str, rows: pd.DataFrame) -> None:
+def replace_rows(file: Path, label: str, rows: pd.DataFrame) -> None:
+    """Write a method's rows to a CSV file, and keep those of the other methods."""
     file.parent.mkdir(parents=True, exist_ok=True)
     if file.exists():
         earlier = pd.read_csv(file)

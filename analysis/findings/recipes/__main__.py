@@ -1,8 +1,9 @@
-"""Run the compression recipe study on one core, for about four hours. Repeat the command to resume.
+"""Run the compression recipe study on one core, for about five hours. Repeat the command to resume.
 
 Usage: ``python -m analysis.findings.recipes [--quick | --report]``
 
-Each arm is a study folder below ``--out``. When all have finished, their results replace the files beside this one:
+Each arm is a study folder below ``--out``. Arms that are in the files beside this one are skipped, so delete the
+CSV files to repeat the study:
 
 - ``budgets.csv``: a row per arm, seed and budget (see :mod:`analysis.findings.token_budgets.arms`).
 - ``tuning.csv``: a row per tuning trial.
@@ -14,35 +15,29 @@ Each arm is a study folder below ``--out``. When all have finished, their result
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
 import pandas as pd
 
+from analysis.findings.intervals.training import read_tuned_values, replace_rows
 from analysis.findings.recipes import design, outcomes
 from analysis.findings.recipes.figure import draw_figure
-from analysis.findings.retime import time_recipes
+from analysis.findings.retime import list_methods, time_recipes
 from analysis.findings.token_budgets.arms import run_arm
 
 HERE = Path(__file__).parent
 FIGURE = HERE.parents[2] / "docs" / "images" / "recipes.png"
 
 
-def train_arms(out: Path, results: Path, quick: bool) -> None:
-    """Run or resume all arms below ``out``, and write their losses and trials to ``results``."""
-    folders: dict[str, Path] = {}
-    for label, arm in design.build_arms().items():
-        inherited = {}
-        if arm.parent is not None:
-            trials = pd.read_csv(folders[arm.parent] / "tuning.csv")
-            inherited = json.loads(trials[trials.chosen].settings.iloc[0])
-        study = design.build_study(label, inherited, quick)
-        folders[label] = run_arm(study, label, out, out / "results", parallel=1)
-        print(f"{label}: wrote {folders[label]}", flush=True)
-    for name in ("budgets.csv", "tuning.csv"):
-        files = [folder / name for folder in folders.values() if (folder / name).exists()]
-        pd.concat(map(pd.read_csv, files)).to_csv(results / name, index=False)
+def train_arm(label: str, out: Path, results: Path, quick: bool) -> None:
+    """Run or resume an arm below ``out``, and add its trials and losses to the CSV files in ``results``."""
+    parent = design.build_arms()[label].parent
+    inherited = read_tuned_values(results)[parent] if parent else {}
+    folder = run_arm(design.build_study(label, inherited, quick), label, out, out / "results", parallel=1)
+    for name in ("tuning.csv", "budgets.csv"):  # The second marks the arm as finished.
+        if (folder / name).exists():
+            replace_rows(results / name, label, pd.read_csv(folder / name))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -56,8 +51,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     out = options.out or Path("runs/recipes-quick" if options.quick else "runs/recipes")
     folder = out / "results" if options.quick else HERE
     if not options.report:
-        train_arms(out, folder, options.quick)
-        time_recipes(folder, options.quick)
+        for label in design.build_arms():
+            if label not in list_methods(folder / "budgets.csv"):
+                train_arm(label, out, folder, options.quick)
+            print(f"{label}: in {folder / 'budgets.csv'}", flush=True)
+        time_recipes(folder, options.quick, keep=True)
     results = outcomes.StudyResults.read(folder)
     (folder / "tables.md").write_text(outcomes.format_tables(results), encoding="utf-8")
     draw_figure(results, folder / FIGURE.name if options.quick else FIGURE)

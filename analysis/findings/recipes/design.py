@@ -16,6 +16,8 @@ BASELINE = "AdamW"
 LOCAL = "MuLoCo"
 #: Starts the label of every recipe.
 RECIPE = "Orth-Dion"
+#: Starts the label of every arm that quantizes Muon's gradients.
+QUANTIZED_MUON = "Muon, "
 #: Arms whose losses are also those of one site at the same global batch.
 EXACT = (BASELINE, "Muon")
 
@@ -41,6 +43,9 @@ _QUICK = {
     "seeds": [0],
 }
 _CODECS = {16: "bf16", 8: "int8(bucket=64)", 4: "int4(bucket=64)"}
+_MUON_CODECS = {4: _CODECS[4], 2: "minmax(bits=2,bucket=128)", 1: "sign"}
+#: For the trained job only. A site at real size has shards, among which Muon's default form divides the updates.
+_QUANTIZED_MUON_JOB = {"mesh.one_hop": True, "optimizer.form": "gather"}
 _AUXILIARY_LR = {"optimizer.auxiliary.lr": [0.005, 0.01, 0.02]}
 _ADAMW_GRID = {"optimizer.lr": [0.002, 0.004, 0.008], **_AUXILIARY_LR}
 _MATRIX_GRID = {"optimizer.lr": [0.01, 0.02, 0.04], **_AUXILIARY_LR}
@@ -76,15 +81,19 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
         "4-bit": ({"name": "touched_rows", "codec": _CODECS[4]}, {"name": "error_feedback", "codec": _CODECS[4]}),
         "low-rank": (powersgd, powersgd),
     }
+
+    def group_tables(table: str) -> dict[str, Any]:
+        embedding, head = tables[table]
+        return {"embedding": head} if tied else {"embedding": embedding, "head": head}
+
     for divisor in (4, 8, 16):
         variants = [(16, True, "sparse"), *((4, True, table) for table in tables if table != "dense")]
         if divisor == 8:
             variants += [(16, True, "dense"), (8, True, "sparse"), *((bits, False, "sparse") for bits in _CODECS)]
         parent = None
         for bits, feedback, table in variants:
-            embedding, head = tables[table]
             factors = {"rank_fraction": 1 / divisor, "factor_codec": _CODECS[bits], "factor_feedback": feedback}
-            groups = {"embedding": head} if tied else {"embedding": embedding, "head": head}
+            groups = group_tables(table)
             settings = {
                 "optimizer": {**shared, "name": "orth_dion", "form": "momentum", **factors},
                 "compression.replicas": {"groups": groups} if any(groups.values()) else None,
@@ -92,6 +101,10 @@ def build_arms(width: int = 64, tied: bool = False) -> dict[str, Arm]:
             label = f"{RECIPE} d/{divisor}, {bits}-bit{' EF' if feedback else ''}, {table} tables"
             arms[label] = Arm(settings, {} if parent else _MATRIX_GRID, parent)
             parent = parent or label
+    for bits, codec in _MUON_CODECS.items():
+        groups = {"matrix": {"name": "error_feedback", "codec": codec}, **group_tables("4-bit")}
+        settings = {**muon, "compression.replicas": {"groups": groups}}
+        arms[f"{QUANTIZED_MUON}{bits}-bit EF, 4-bit tables"] = Arm(settings, {}, "Muon")
     return arms
 
 
@@ -103,10 +116,11 @@ def build_settings(width: int, tied: bool) -> dict[str, dict[str, Any]]:
 def build_study(label: str, inherited: Mapping[str, float], quick: bool = False) -> StudySettings:
     """Return the study of one arm, or its smoke test, given the values that its parent's tuning chose."""
     arm = build_arms()[label]
+    job = _QUANTIZED_MUON_JOB if label.startswith(QUANTIZED_MUON) else {}
     study = StudySettings(
         name="recipes",
         base=override(orth_dion_ranks.scenario(), _BASE),
-        methods={label: {**arm.settings, **inherited}},
+        methods={label: {**arm.settings, **job, **inherited}},
         tuning=TuningSettings(over=dict(arm.grid), seeds=(100,), trials=TRIALS_PER_KEY * max(1, len(arm.grid))),
         seeds=(0, 1, 2),
         budgets=(1 / 4, 1 / 2, 1),  # each ends with one of MuLoCo's synchronizations
