@@ -82,6 +82,7 @@ nav:
   - Results:
       - Findings:
           - docs/findings.md
+          - docs/findings/encodings.md
           - docs/findings/optimizers.md
           - docs/findings/orth_dion.md
           - docs/findings/slow_links.md

@@ -4,10 +4,11 @@
     python scenarios/bandwidth_vs_convergence.py --set steps=20 --engine inline --out runs/short-demo
 
 Two sites of four workers train a language model. Parameters are sharded within a site (fast links) and replicated
-across sites (one slow link). Each optimizer trains once, and each run is retimed at ten slow-link bandwidths.
-This is one seed; docs/findings/optimizers.md reports six, and how the hyperparameters were tuned.
+across sites (one slow link). Each optimizer trains once, with the cheapest encoding that keeps its loss, and each run
+is retimed at ten slow-link bandwidths. This is one seed. docs/findings/encodings.md describes the tuning.
 """
 
+from pathlib import Path
 from typing import Any
 
 import simdist
@@ -38,7 +39,7 @@ NETWORKS = {
 #: Optimizer for embeddings, head and norms. Tuning chose the same learning rate for every method.
 AUXILIARY = AdamW(lr=0.08)
 LOW_RANK: dict[str, Any] = {"scale": "spectral", "rank_fraction": 0.25, "left_side": "columns", "auxiliary": AUXILIARY}
-#: Tuned hyperparameters, from analysis/findings/alone/tuning.csv.
+#: Hyperparameters tuned in 16 bits, from analysis/findings/alone/tuning.csv.
 BEST: dict[str, Rule] = {
     "AdamW": GroupedAdamW(lr=0.008, weight_decay=0.0279, betas=(0.75, 0.95), auxiliary=AUXILIARY),
     "Muon": Muon(lr=0.08, weight_decay=0.0799, mu=0.75, scale="spectral", auxiliary=AUXILIARY),
@@ -46,6 +47,23 @@ BEST: dict[str, Rule] = {
     # The paper's error feedback reaches a higher loss here (docs/findings/orth_dion.md).
     "Orth-Dion (momentum)": OrthDion(lr=0.12, weight_decay=0.000833, form="momentum", **LOW_RANK),
 }
+#: The codecs that every method was offered for the slow link, by bits per value. Without one, `wire` sends 16 bits.
+CODECS = {
+    1: "sign",
+    2: "minmax(bits=2, bucket=128)",
+    4: "int4(bucket=64, rounding=nearest, scale_format=bf16)",
+    8: "int8(bucket=64, rounding=nearest, scale_format=bf16)",
+}
+#: Each run's method, bits and factor on the learning rate, from analysis/findings/encodings/trials.csv. The first has
+#: the highest final loss, which the report takes as its target, so that every method reaches it.
+RUNS = [
+    ("AdamW", 8, 1.0),
+    ("Muon", 8, 1.0),
+    ("Dion", 8, 1.0),
+    ("Orth-Dion (momentum)", 4, 1.0),
+    # One site alone needs no encoding, so the report takes its losses from this run.
+    ("Muon", 16, 1.0),
+]
 
 
 def scenario() -> Scenario:
@@ -71,13 +89,33 @@ def scenario() -> Scenario:
     )
 
 
+def build_method(method: str, bits: int, lr_factor: float) -> dict[str, Any]:
+    """Return a run's overrides. Below 16 bits, all that crosses the slow link is encoded, with error feedback."""
+    optimizer = BEST[method]
+    changes: dict[str, Any] = {
+        "optimizer": optimizer,
+        "optimizer.lr": float(f"{optimizer.lr * lr_factor:.3g}"),
+        "optimizer.weight_decay": float(f"{optimizer.weight_decay / lr_factor:.3g}"),
+    }
+    if bits in CODECS:
+        changes["compression.replicas"] = {"name": "error_feedback", "codec": CODECS[bits]}
+        if isinstance(optimizer, Dion | OrthDion):
+            changes["optimizer.factor_codec"] = CODECS[bits]
+    return changes
+
+
 def sweep() -> Sweep:
     return Sweep(
         name="bandwidth-vs-convergence",
         base=scenario(),
-        methods={label: {"optimizer": rule} for label, rule in BEST.items()},
+        methods={f"{bits}-bit {method}": build_method(method, bits, factor) for method, bits, factor in RUNS},
     )
 
 
+def choose_folder() -> str:
+    """Return ``OUT``, unless it holds the demo of simdist 0.5 or earlier, whose runs the report would include."""
+    return f"{OUT}_encoded" if Path(OUT, "AdamW").exists() else OUT
+
+
 if __name__ == "__main__":
-    simdist.main(out=OUT, retime=NETWORKS, report=True)
+    simdist.main(out=choose_folder(), retime=NETWORKS, report=True)

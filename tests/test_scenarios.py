@@ -143,7 +143,7 @@ def test_bandwidth_vs_convergence_sweeps_over_its_optimizers(tmp_path: Path) -> 
     simdist("sweep", file, "--quiet", "--out", tmp_path / "sweep", *[f"--set={change}" for change in changes])
     folders = [folder for folder in (tmp_path / "sweep").iterdir() if folder.is_dir()]
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in folders]
-    assert len({summary["ledger_sha256"] for summary in summaries}) == len(folders) == 4
+    assert len({summary["ledger_sha256"] for summary in summaries}) == len(folders) == 5
     assert {summary["status"] for summary in summaries} == {"done"}
     names = {load_scenario(str(folder)).optimizer.name for folder in folders}
     assert names == {"grouped_adamw", "muon", "dion", "orth_dion"}

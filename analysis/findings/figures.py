@@ -16,7 +16,7 @@ from simdist.results.figures.style import DPI
 from simdist.results.io.run_reader import Retiming, Run, get_conditions
 
 IMAGES = HERE.parents[1] / "docs" / "images"
-#: the methods of scenarios/bandwidth_vs_convergence.py, which `make demo` draws
+#: the optimizers of scenarios/bandwidth_vs_convergence.py, here in 16 bits
 METHODS = ("AdamW", "Muon", "Dion", LOW_RANK)
 
 

@@ -21,7 +21,20 @@ def test_arms_are_distinct_and_follow_their_parents():
     for label, arm in design.build_arms().items():
         assert arm.grid or arm.parent in seen
         seen[label] = override(base, arm.settings).to_yaml()
-    assert len(set(seen.values())) == 25
+    assert len(set(seen.values())) == 28
+
+
+def test_quantized_muon_is_treated_like_the_best_recipe():
+    arms = design.build_arms()
+    endings = outcomes.summarize_endings(outcomes.StudyResults.read(HERE).runs)
+    recipe = arms[outcomes.find_best_recipe(endings)]
+    label = outcomes.find_best_recipe(endings, "high", design.QUANTIZED_MUON)
+    assert label == "Muon, 1-bit EF, 4-bit tables"
+    assert recipe.settings["compression.replicas"]["groups"].items() < (
+        arms[label].settings["compression.replicas"]["groups"].items()
+    )
+    study = design.build_study(label, {})
+    assert override(study.base, study.methods[label]).optimizer.form == "gather"  # no updates cross the link
 
 
 def test_front_and_times_leave_out_a_method_that_diverges_on_one_seed():

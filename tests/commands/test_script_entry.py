@@ -165,11 +165,11 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     assert max(map(len, lines)) <= 100
     page = Path(lines[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
-    assert len(list_folders(page.parent / "Dion/retimed")) == 10
+    assert len(list_folders(page.parent / "8-bit-Dion/retimed")) == 10
     report_quickly(monkeypatch)
     assert python((ROOT / "scenarios/bandwidth_vs_convergence.py").read_text(), *options, "--json") == 0
     result = json.loads(capsys.readouterr().out)
-    assert [point["status"] for point in result["points"]] == ["skipped"] * 4
+    assert [point["status"] for point in result["points"]] == ["skipped"] * 5
     assert result["report"] == str(page)
 
 

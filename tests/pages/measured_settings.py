@@ -123,6 +123,10 @@ def select_method(script, method, measured):
     return override(sweep.base, sweep.methods[method])
 
 
+def build_plain_demo_method(method, measured):
+    return override(bandwidth_vs_convergence.scenario(), bandwidth_vs_convergence.build_method(method, 16, 1.0))
+
+
 def list_script_claims(script, study, folder, methods, exceptions):
     """Return a claim for each of the ``methods`` in a gallery script's sweep."""
     place = script.__name__.replace(".", "/") + ".py"
@@ -176,7 +180,17 @@ CLAIMS = [
         apply_momentum_form,
         {},
     ),
-    *list_script_claims(bandwidth_vs_convergence, studies.large, "alone", bandwidth_vs_convergence.BEST, ONE_HOP),
+    # tests/analysis/test_encoding_selection.py checks the demo's encodings and the factors on these learning rates.
+    *(
+        Claim(
+            "scenarios/bandwidth_vs_convergence.py",
+            method,
+            partial(build_tuned_method, studies.large, "alone", method),
+            partial(build_plain_demo_method, method),
+            ONE_HOP | dict.fromkeys(["steps", "lr_schedule.warmup"], "the demo is shorter"),
+        )
+        for method in bandwidth_vs_convergence.BEST
+    ),
     *list_script_claims(
         low_communication,
         low_communication_study.study,

@@ -1,4 +1,4 @@
-"""The demo's Orth-Dion run, without periodic validation and diagnostics.
+"""The demo's Orth-Dion run in 16 bits, without periodic validation and diagnostics.
 
 simdist run analysis/benchmarks/sides/demo_orth_dion.py --set steps=12
 """

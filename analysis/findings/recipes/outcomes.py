@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from analysis.findings.recipes.design import BASELINE, LOCAL, RECIPE
+from analysis.findings.recipes.design import BASELINE, LOCAL, QUANTIZED_MUON, RECIPE
 from analysis.findings.recompute import rate, table
 from analysis.findings.step_times import add_times
 from analysis.findings.token_budgets.tables import format_seconds
@@ -57,13 +57,14 @@ def _mark_front(losses: pd.Series) -> pd.Series:
     return losses < losses.cummin().shift(fill_value=np.inf)
 
 
-def find_best_recipe(endings: pd.DataFrame, statistic: str = "loss") -> str | None:
+def find_best_recipe(endings: pd.DataFrame, statistic: str = "loss", family: str = RECIPE) -> str | None:
     """Return the recipe with the fewest bytes whose final loss is at most the baseline's worst.
 
     Args:
         statistic: ``high`` requires that of every seed, as registered, and ``loss`` of their mean.
+        family: The start of the labels among which to choose.
     """
-    reaches = endings.index.str.startswith(RECIPE) & (endings[statistic] <= endings.high[BASELINE])
+    reaches = endings.index.str.startswith(family) & (endings[statistic] <= endings.high[BASELINE])
     return next(iter(endings.index[reaches]), None)
 
 
@@ -144,9 +145,11 @@ def _describe_endings(results: StudyResults) -> Iterator[str]:
         for label, x in endings.iterrows()
     ]
     yield "## Final loss against bytes"
-    yield f"The recipe with the fewest bytes that reaches {BASELINE}'s worst final loss:"
     statistics = {"On every seed": "high", "In the mean": "loss"}
-    yield "\n".join(f"- {name}: {find_best_recipe(endings, key) or 'none'}." for name, key in statistics.items())
+    for kind, family in {"recipe": RECIPE, "quantized Muon": QUANTIZED_MUON}.items():
+        yield f"The {kind} with the fewest bytes that reaches {BASELINE}'s worst final loss:"
+        best = {name: find_best_recipe(endings, key, family) for name, key in statistics.items()}
+        yield "\n".join(f"- {name}: {label or 'none'}." for name, label in best.items())
     yield table(["method", "final loss (seeds)", f"minus {BASELINE}'s", "slow link per step", "front"], rows)
 
 

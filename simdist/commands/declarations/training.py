@@ -63,8 +63,9 @@ def demo(
 ) -> dict[str, Any]:
     """Compare four optimizers from 10 Mbit/s to 10 Gbit/s.
 
-    Trains AdamW, Muon, Dion and Orth-Dion on eight emulated workers (a few minutes), simulates each bandwidth and
-    writes a report to runs/bandwidth_vs_convergence. Finished runs are reused.
+    Trains AdamW, Muon, Dion and Orth-Dion with quantized messages on eight emulated workers (a few minutes), simulates
+    each bandwidth and writes a report to runs/bandwidth_vs_convergence, or beside it if that holds an older demo.
+    Finished runs are reused.
     """
     _preload_ray_workers(["engine.name=ray", *(changes or [])], engine, ray_address, parallel)
     with freeze_imports():
@@ -77,7 +78,7 @@ def demo(
     script = load_file(file)
     return sweep_command(
         load_sweep(str(file), collect_overrides(changes, engine), over or []),
-        out or script.OUT,
+        out or script.choose_folder(),
         parallel=parallel,
         ray_address=ray_address,
         track=track or (),

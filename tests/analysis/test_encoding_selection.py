@@ -1,0 +1,81 @@
+"""The demo's encodings follow from the registered rule and the committed trials."""
+
+import math
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from analysis.findings.encodings import design
+from analysis.findings.encodings.__main__ import TRIALS, measure_loss
+from analysis.findings.encodings.design import Trial
+from scenarios import bandwidth_vs_convergence as demo
+from simdist.runs.sweep.runner import expand_sweep
+from simdist.scenario.overrides import override
+
+
+def read_losses():
+    return pd.read_csv(TRIALS, index_col=list(Trial._fields)).val_loss.to_dict()
+
+
+def select_runs():
+    losses = read_losses()
+    return design.select_trials(lambda trial: losses[trial._replace(lr_factor=round(trial.lr_factor, 3))])
+
+
+def test_cheapest_encoding_within_the_tolerance_is_retuned():
+    plain = dict(zip(demo.BEST, (4.0, 1.0, 3.0, 2.0), strict=True))
+    adamw, muon, dion, orth_dion = plain
+    # Dion keeps its loss in two bits but not in four, and AdamW only in sixteen.
+    excess = {(muon, 4): 0.019, (muon, 2): 0.021, (dion, 2): 0.0, (dion, 8): -0.5, (orth_dion, 1): 0.01}
+    gains = {Trial(muon, 4, 1.5): 0.1, Trial(muon, 16, 1 / 1.5): 0.1, Trial(muon, 2, 1.5): 0.5}
+
+    def measure(trial):
+        loss = plain[trial.method] - gains.get(trial, 0.0)
+        return loss if trial.bits == 16 else loss + excess.get(trial[:2], math.inf)
+
+    expected = [(adamw, 16, 1.0), (muon, 4, 1.5), (dion, 2, 1.0), (orth_dion, 1, 1.0), (muon, 16, 1 / 1.5)]
+    assert design.select_trials(measure) == expected
+
+
+def test_demo_trains_what_the_trials_select():
+    assert select_runs() == demo.RUNS
+
+
+def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
+    baseline, *others = (measure_loss(TRIALS, Trial(*run)) for run in demo.RUNS)
+    assert baseline > max(others) + 5 * design.TOLERANCE
+
+
+@pytest.mark.parametrize("method", demo.BEST)
+def test_one_codec_encodes_all_that_crosses_the_slow_link(method):
+    scenario = design.build_scenario(Trial(method, 4, 1.5))
+    codec = demo.CODECS[4]
+    assert scenario.compression.replicas.codec == codec
+    assert getattr(scenario.optimizer, "factor_codec", codec) == codec
+    tuned = demo.BEST[method]
+    assert scenario.optimizer.lr == pytest.approx(1.5 * tuned.lr)
+    assert scenario.optimizer.weight_decay == pytest.approx(tuned.weight_decay / 1.5, rel=0.005)
+
+
+def test_demo_trains_into_another_folder_beside_an_older_demo(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert demo.choose_folder() == demo.OUT
+    for point in expand_sweep(demo.sweep()):
+        Path(demo.OUT, point.name).mkdir(parents=True)
+    assert demo.choose_folder() == demo.OUT
+    Path(demo.OUT, "AdamW").mkdir()
+    assert Path(demo.choose_folder()) == Path("runs/bandwidth_vs_convergence_encoded")
+
+
+@pytest.mark.slow
+def test_trial_is_trained_once_and_then_read(tmp_path, monkeypatch):
+    small = {"steps": 2, "lr_schedule.warmup": 0, "workload.depth": 1, "workload.validation_batches": 1}
+    job = override(demo.scenario(), small | {"workload.corpus": "stdlib"})
+    monkeypatch.setattr(demo, "scenario", lambda: job)
+    file = tmp_path / "trials.csv"
+    trial = Trial("Dion", 4, 1 / 1.5)
+    loss = measure_loss(file, trial)
+    assert 0 < loss < math.inf
+    assert measure_loss(file, trial) == loss
+    assert pd.read_csv(file).val_loss.tolist() == [loss]
