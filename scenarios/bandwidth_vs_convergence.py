@@ -84,8 +84,8 @@ def scenario() -> Scenario:
         compute=ComputeSettings(device="cpu-core", mfu=0.4),
         overlap=Dataflow(),
         engine=EngineSettings(name="ray", block="stacked"),
-        evaluation=EvaluationSettings(every=12),
-        diagnostics=DiagnosticsSettings(every=12),
+        evaluation=EvaluationSettings(every=20),
+        diagnostics=DiagnosticsSettings(every=24),
     )
 
 
@@ -105,11 +105,11 @@ def build_method(method: str, bits: int, lr_factor: float) -> dict[str, Any]:
 
 
 def sweep() -> Sweep:
-    return Sweep(
-        name="bandwidth-vs-convergence",
-        base=scenario(),
-        methods={f"{bits}-bit {method}": build_method(method, bits, factor) for method, bits, factor in RUNS},
-    )
+    methods = {}
+    for method, bits, lr_factor in RUNS:
+        name = method.removesuffix(" (momentum)")  # so that the label fits into the figure
+        methods[f"{bits}-bit {name}"] = build_method(method, bits, lr_factor)
+    return Sweep(name="bandwidth-vs-convergence", base=scenario(), methods=methods)
 
 
 def choose_folder() -> str:

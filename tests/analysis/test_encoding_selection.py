@@ -12,6 +12,7 @@ from analysis.findings.encodings.design import Trial
 from scenarios import bandwidth_vs_convergence as demo
 from simdist.runs.sweep.runner import expand_sweep
 from simdist.scenario.overrides import override
+from tests.pages.test_measured_settings import read_table
 
 
 def read_losses():
@@ -45,6 +46,15 @@ def test_demo_trains_what_the_trials_select():
 def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():
     baseline, *others = (measure_loss(TRIALS, Trial(*run)) for run in demo.RUNS)
     assert baseline > max(others) + 5 * design.TOLERANCE
+
+
+def test_page_lists_the_losses_of_the_trials():
+    losses = read_losses()
+    rows = read_table("docs/findings/encodings.md", "| method | 16 bits |")
+    assert [row[0] for row in rows] == [*demo.BEST]
+    for method, *cells in rows:
+        trials = [Trial(method, bits) for bits in (16, 8, 4, 2, 1)]
+        assert cells == [f"{losses[trial]:.3f}" if trial in losses else "not run" for trial in trials]
 
 
 @pytest.mark.parametrize("method", demo.BEST)
