@@ -54,16 +54,9 @@ CODECS = {
     4: "int4(bucket=64, rounding=nearest, scale_format=bf16)",
     8: "int8(bucket=64, rounding=nearest, scale_format=bf16)",
 }
-#: Each run's method, bits and factor on the learning rate, from analysis/findings/encodings/trials.csv. The first has
-#: the highest final loss, which the report takes as its target, so that every method reaches it.
-RUNS = [
-    ("AdamW", 8, 1.0),
-    ("Muon", 8, 1.0),
-    ("Dion", 8, 1.0),
-    ("Orth-Dion (momentum)", 4, 1.0),
-    # One site alone needs no encoding, so the report takes its losses from this run.
-    ("Muon", 16, 1.0),
-]
+#: Each run's method and bits, from analysis/findings/encodings/trials.csv. The first ends highest, so all reach its
+#: loss, which is the report's target. The last gives the losses of one site alone, which needs no encoding.
+RUNS = [("AdamW", 8), ("Muon", 8), ("Dion", 8), ("Orth-Dion (momentum)", 4), ("Muon", 16)]
 
 
 def scenario() -> Scenario:
@@ -89,26 +82,21 @@ def scenario() -> Scenario:
     )
 
 
-def build_method(method: str, bits: int, lr_factor: float) -> dict[str, Any]:
+def build_method(method: str, bits: int) -> dict[str, Any]:
     """Return a run's overrides. Below 16 bits, all that crosses the slow link is encoded, with error feedback."""
-    optimizer = BEST[method]
-    changes: dict[str, Any] = {
-        "optimizer": optimizer,
-        "optimizer.lr": float(f"{optimizer.lr * lr_factor:.3g}"),
-        "optimizer.weight_decay": float(f"{optimizer.weight_decay / lr_factor:.3g}"),
-    }
+    changes: dict[str, Any] = {"optimizer": BEST[method]}
     if bits in CODECS:
         changes["compression.replicas"] = {"name": "error_feedback", "codec": CODECS[bits]}
-        if isinstance(optimizer, Dion | OrthDion):
+        if isinstance(BEST[method], Dion | OrthDion):
             changes["optimizer.factor_codec"] = CODECS[bits]
     return changes
 
 
 def sweep() -> Sweep:
     methods = {}
-    for method, bits, lr_factor in RUNS:
+    for method, bits in RUNS:
         name = method.removesuffix(" (momentum)")  # so that the label fits into the figure
-        methods[f"{bits}-bit {name}"] = build_method(method, bits, lr_factor)
+        methods[f"{bits}-bit {name}"] = build_method(method, bits)
     return Sweep(name="bandwidth-vs-convergence", base=scenario(), methods=methods)
 
 

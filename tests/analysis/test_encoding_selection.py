@@ -40,7 +40,7 @@ def test_cheapest_encoding_within_the_tolerance_is_retuned():
 
 
 def test_demo_trains_what_the_trials_select():
-    assert select_runs() == demo.RUNS
+    assert select_runs() == [Trial(method, bits, lr_factor=1.0) for method, bits in demo.RUNS]
 
 
 def test_baseline_ends_clearly_highest_so_that_every_method_reaches_its_loss():

@@ -124,7 +124,7 @@ def select_method(script, method, measured):
 
 
 def build_plain_demo_method(method, measured):
-    return override(bandwidth_vs_convergence.scenario(), bandwidth_vs_convergence.build_method(method, 16, 1.0))
+    return override(bandwidth_vs_convergence.scenario(), bandwidth_vs_convergence.build_method(method, 16))
 
 
 def list_script_claims(script, study, folder, methods, exceptions):
@@ -180,7 +180,7 @@ CLAIMS = [
         apply_momentum_form,
         {},
     ),
-    # tests/analysis/test_encoding_selection.py checks the demo's encodings and the factors on these learning rates.
+    # tests/analysis/test_encoding_selection.py checks the demo's encodings, and that retuning kept these rates.
     *(
         Claim(
             "scenarios/bandwidth_vs_convergence.py",

@@ -44,4 +44,9 @@ def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
 
 def build_scenario(trial: Trial) -> Scenario:
     """Return the demo's job with the settings of a trial."""
-    return override(demo.scenario(), demo.build_method(*trial))
+    tuned = demo.BEST[trial.method]
+    rates = {
+        "optimizer.lr": float(f"{tuned.lr * trial.lr_factor:.3g}"),
+        "optimizer.weight_decay": float(f"{tuned.weight_decay / trial.lr_factor:.3g}"),
+    }
+    return override(demo.scenario(), demo.build_method(trial.method, trial.bits) | rates)

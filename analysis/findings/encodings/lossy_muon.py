@@ -12,7 +12,7 @@ from simdist import Sweep
 
 def sweep() -> Sweep:
     fair = demo.sweep()
-    lossy = {f"{bits}-bit Muon": demo.build_method("Muon", bits, 1.0) for bits in (4, 2)}
+    lossy = {f"{bits}-bit Muon": demo.build_method("Muon", bits) for bits in (4, 2)}
     return Sweep(name=fair.name, base=fair.base, methods={**fair.methods, **lossy})
 
 
