@@ -1,0 +1,52 @@
+"""The selection of the demo's encodings, as ``analysis/findings/design.md`` registers it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from scenarios import bandwidth_vs_convergence as demo
+from simdist import Scenario
+from simdist.scenario.overrides import override
+
+#: The bits of bfloat16, which ``wire`` applies unless a method has a codec.
+PLAIN_BITS = 16
+#: How far a final validation loss may exceed the method's 16-bit loss, in nats per byte.
+TOLERANCE = 0.02
+LR_FACTORS = (1.0, 1 / 1.5, 1.5)
+TUNING_SEED = 100
+
+
+class Trial(NamedTuple):
+    """A method at an encoding. ``lr_factor`` multiplies the learning rate that was tuned in 16 bits."""
+
+    method: str
+    bits: int
+    lr_factor: float = 1.0
+
+
+def select_trials(measure_loss: Callable[[Trial], float]) -> list[Trial]:
+    """Return the demo's runs: each method at its cheapest encoding, and the best 16-bit method for one site alone."""
+    encoded = [_select_encoding(method, measure_loss) for method in demo.BEST]
+    plain = min((Trial(method, PLAIN_BITS) for method in demo.BEST), key=measure_loss)
+    return [_retune(trial, measure_loss) for trial in dict.fromkeys([*encoded, plain])]
+
+
+def _select_encoding(method: str, measure_loss: Callable[[Trial], float]) -> Trial:
+    limit = measure_loss(Trial(method, PLAIN_BITS)) + TOLERANCE
+    ladder = (Trial(method, bits) for bits in (*sorted(demo.CODECS), PLAIN_BITS))
+    return next(trial for trial in ladder if measure_loss(trial) <= limit)
+
+
+def _retune(trial: Trial, measure_loss: Callable[[Trial], float]) -> Trial:
+    return min((trial._replace(lr_factor=factor) for factor in LR_FACTORS), key=measure_loss)
+
+
+def build_scenario(trial: Trial) -> Scenario:
+    """Return the demo's job with the settings of a trial."""
+    tuned = demo.BEST[trial.method]
+    rates = {
+        "optimizer.lr": float(f"{tuned.lr * trial.lr_factor:.3g}"),
+        "optimizer.weight_decay": float(f"{tuned.weight_decay / trial.lr_factor:.3g}"),
+    }
+    return override(demo.scenario(), demo.build_method(trial.method, trial.bits) | rates)
