@@ -70,6 +70,8 @@ class Run:
         self._training_folder = trained or record.path
         self._trusted = asked
         self._retime = retime or {}
+        #: The keys that the user has asked to retime, whose values a comparison keeps.
+        self._given = [*self._retime]
 
     @cached_property
     def steps(self) -> DataFrame:
@@ -255,13 +257,14 @@ class Study(Sequence[Run]):
         fresh = (read_run(run.folder) if run.folder == run._training_folder else run.record for run in self)
         records = [replace(one, label=mark["run"]) for one, mark in zip(fresh, self._identifiers, strict=True)]
         targets = [target] if isinstance(target, str) or not isinstance(target, Iterable) else list(target)
-        return tabulate_target_times(records, targets, self[0]._retime)
+        return tabulate_target_times(records, targets, self[0]._retime, self[0]._given)
 
     def fastest(self, target: float | str | None = None) -> DataFrame:
         """Return the conclusion of a report: what reaches the target first in each range of bandwidth.
 
         The columns are ``from`` and ``to`` (bit/s), ``method`` and ``target``. The method may be one on one site alone,
-        and methods that tie have a row each.
+        and methods that tie have a row each. ``lead`` is its largest speedup in the range over the next best,
+        ``runner_up``. The ``challenger`` would win the range with ``byte_factor`` times fewer bytes.
 
         Args:
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
@@ -328,7 +331,7 @@ class Study(Sequence[Run]):
 def describe_request(runs: Sequence[Run]) -> dict[str, Any]:
     """Return the arguments of ``build_comparison`` that select the retimings which the user asked of these runs."""
     retimed = [run.folder for run in runs if run.folder != run._training_folder]
-    return {"retime": runs[0]._retime, "requested": retimed}
+    return {"retime": runs[0]._retime, "requested": retimed, "given": runs[0]._given}
 
 
 def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = None, **network: Any) -> Study:
@@ -370,13 +373,14 @@ def retime(runs: Run | Study | str | Path, settings: Mapping[str, Any] | None = 
     for run in selected:
         [folder] = find_finished_runs(run._training_folder)
         with block_scenario_imports([to_plain_data(over, KINDS), run.record.scenario if run._trusted else None]):
-            retimed += [_load_retimed(run, place) for place in retime_run(folder, over, sites=placement).folders]
+            retimed += [_load_retimed(run, place, over) for place in retime_run(folder, over, sites=placement).folders]
     return Study(retimed)
 
 
-def _load_retimed(run: Run, folder: Path) -> Run:
-    record = read_retimed_run(run.record, folder)
-    return Run(record, run._parameters, run._training_folder, asked=run._trusted)
+def _load_retimed(run: Run, folder: Path, keys: Iterable[str]) -> Run:
+    retimed = Run(read_retimed_run(run.record, folder), run._parameters, run._training_folder, asked=run._trusted)
+    retimed._given = [*keys]
+    return retimed
 
 
 def _parse_timing_value(key: str, value: Any) -> Any:

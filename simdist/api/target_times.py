@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from simdist.api.dataframes import frame_from_rows
@@ -12,6 +12,7 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.results.compare.assumptions import split_request
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.loss_metrics import time_to_loss
+from simdist.results.compare.margins import Margin, export_margin
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import list_winners
 from simdist.results.io.run_reader import Run, align_runs
@@ -23,17 +24,17 @@ if TYPE_CHECKING:
 
 
 def tabulate_target_times(
-    runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]]
+    runs: Sequence[Run], targets: Sequence[float | str | None], retime: Mapping[str, list[Any]], given: Collection[str]
 ) -> DataFrame:
-    """Return the table of :meth:`simdist.Study.time_to_target`, given the grid at which the runs were retimed."""
+    """Return the table of :meth:`simdist.Study.time_to_target`, given the retimed grid and the keys that stay."""
     runs = align_runs(runs)
     stored = {rate for run in runs for rate in (run.bandwidth, *(one.bandwidth for one in run.retimed))}
     simulator = RunSimulator()
     rows = []
-    for given in targets:
+    for goal in targets:
         with block_scenario_imports(retime):
             requested, *_ = split_request(runs, list_retimed_folders(runs, retime)) or [[]]
-            comparison = compare_alike(runs, given, None, requested, simulator)
+            comparison = compare_alike(runs, goal, None, requested, simulator, given)
         target = _check_comparison(comparison).target
         for method in comparison.methods:
             for run in method.runs:
@@ -58,16 +59,17 @@ def tabulate_fastest(comparison: Comparison) -> DataFrame:
     return frame_from_rows(
         [
             {"from": fastest.low, "to": fastest.high, "method": label, "target": float(target.value)}
+            | export_margin(comparison.measure_margin(fastest))
             for fastest in list_winners(comparison)
             for label in fastest.labels
         ]
-    ).reindex(columns=["from", "to", "method", "target"])
+    ).reindex(columns=["from", "to", "method", "target", *Margin._fields])
 
 
 def _check_comparison(comparison: Comparison) -> Comparison:
-    """Raise InputError if there is no target, and warn of what a report's headline would say about the timing."""
+    """Raise InputError if there is no target, and warn of what a report's headline would say about the conditions."""
     if not comparison.target.exists:
         raise InputError(f"got no target ({comparison.target.rule}); expected runs with losses, and target=LOSS")
-    for sentence in filter(None, [comparison.timing_differences, comparison.alignment]):
+    for sentence in comparison.condition_notes:
         warn_caller(sentence, UserWarning)
     return comparison

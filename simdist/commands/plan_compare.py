@@ -10,6 +10,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Column, Table
 
+from simdist.commands.plan_conditions import describe_conditions, describe_margin, describe_reversals
 from simdist.commands.plan_header import list_measurement_advice, list_setup_lines
 from simdist.commands.plan_page import write_ranking_page
 from simdist.commands.plan_quick_answer import QuickAnswer
@@ -31,10 +32,9 @@ from simdist.commands.plan_tables import build_plan_tables
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
-from simdist.network.bottleneck_links import list_main_rates
 from simdist.planner.candidates import BASELINE, LABELS
 from simdist.planner.core import RunEstimate
-from simdist.planner.crossover import Crossover, find_crossover
+from simdist.planner.crossover import Crossover, find_crossover, find_margin
 from simdist.planner.latency_curves import start_latency_curves
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import rank_fit
@@ -50,9 +50,11 @@ from simdist.planner.ranking import (
     rank_methods,
 )
 from simdist.planner.remedies import MIN_SPEEDUP
-from simdist.planner.retiming import find_slow_link
+from simdist.planner.retiming import find_slow_link, find_slowest_rate
 from simdist.planner.site_selection import has_unequal_sites
+from simdist.results.compare.conditions import summarize_differences
 from simdist.results.compare.labels import join_labels
+from simdist.results.compare.margins import export_margin
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
@@ -105,7 +107,12 @@ def compare_command(
         print_headline = partial(_print_headline, tokens=tokens, names=site_names)
         ranking = rank_methods(scenario, target, partial(_report_progress, quick), True, given, print_headline)
         crossover = find_crossover(ranking)
-        baseline = _describe_baseline(ranking, tokens)
+        margin = find_margin(ranking)
+        baseline = [
+            *describe_reversals(ranking),
+            *describe_margin(ranking, margin),
+            *_describe_baseline(ranking, tokens),
+        ]
         notes = _list_details(ranking, crossover)
         console = Console(highlight=False, markup=False, emoji=False)
         for line in baseline:
@@ -116,11 +123,12 @@ def compare_command(
         fitting = _list_fitting(ranking)
         waits = start_latency_curves(fitting)
         if quick is not None and not has_unequal_sites(scenario):  # some of those sites may beat every row
-            quick.store([(one.candidate.label, one.plan) for one in fitting])
+            quick.store([(one.candidate.label, one.plan) for one in ranking.rivals])
         result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
+        result |= export_margin(margin)
         figure = _save_ranking(ranking, result, folder)
         page = folder / "ranking.html"
-        headline = [*_describe_winner(ranking, tokens, site_names), *baseline]
+        headline = [*_describe_winner(ranking, tokens, site_names), *describe_conditions(ranking), *baseline]
         rows = [(_name_row(one, ranking), one, wait()) for one, wait in zip(fitting, waits, strict=True)]
         write_ranking_page(ranking, rows, page, tokens, headline, notes)
         if study is not None:
@@ -146,15 +154,15 @@ def _report_progress(quick: QuickAnswer | None, label: str, plan: RunEstimate) -
 
 
 def _print_headline(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> None:
-    print(*_describe_winner(ranking, tokens, names), sep="\n", flush=True)
+    print(*_describe_winner(ranking, tokens, names), *describe_conditions(ranking), sep="\n", flush=True)
 
 
 def _list_details(ranking: Ranking, crossover: Crossover | None) -> list[str]:
     """Return the lines below the table."""
     lines = [*_describe_layouts(ranking), *_describe_traffic(ranking)]
     if _has_break_even(ranking):
-        lines.append("break-even: a method beats one site if it needs fewer than this many times the tokens.")
-    lines += [*_describe_crossover(crossover), *_list_published_losses(ranking), *_list_notes(ranking)]
+        lines.append("break-even: a method beats one site at its batch if it needs under this many times the tokens.")
+    lines += [*_describe_crossover(ranking, crossover), *_list_published_losses(ranking), *_list_notes(ranking)]
     return [*lines, *list_measurement_advice([ranking.scenario])]
 
 
@@ -170,15 +178,16 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
     scenario, network = ranking.scenario, ranking.scenario.network
     methods = {one.candidate.label: one.settings for one in add_bf16_label(ranking).methods}
     if OWN_METHOD in methods:
-        methods[OWN_METHOD] |= {key: getattr(scenario, key) for key in BASELINE}
+        methods[OWN_METHOD] = {key: getattr(scenario, key) for key in BASELINE} | methods[OWN_METHOD]
     sweep = Sweep(name=f"{scenario.name}-plan", base=vary_scenario(scenario, BASELINE), methods=methods)
     write_json(folder / "plan.json", result)
     write_text_atomically(folder / "sweep.yaml", sweep.to_yaml())
     window = "default TCP window" if network.window is None else f"TCP window {format_size(network.window)}"
     rate, latency = find_slow_link(scenario)
     # The curves are keyed by the download rate, but the figure shows the slower direction.
-    scale = min(1.0, min(list_main_rates(network, scenario.workers)) / rate) if network.has_uplinks else 1.0
-    across = [method for method in ranking.methods if method is not ranking.one_site]
+    slowest, is_upload = find_slowest_rate(scenario)
+    scale = slowest / rate
+    across = [one for one in ranking.methods if one is not ranking.one_site and not one.candidate.is_large_batch]
     fitting = [method for method in across if method.plan.memory.fits()]
     shown = fitting or across
     least = min(map(_measure_pass_days, shown))
@@ -192,7 +201,9 @@ def _save_ranking(ranking: Ranking, result: dict[str, Any], folder: Path) -> Pat
     alone = ranking.one_site
     break_even = normalize(alone) if alone and alone.break_even_token_factor else None
     conditions = f"latency {format_time(latency)}, {window}" + ("" if fitting else "; none of these fits in memory")
-    figure = plot_utilization(curves, scale * rate, ranking.utilization, conditions, break_even, (*LABELS, OWN_METHOD))
+    conditions = "; ".join(filter(None, [conditions, summarize_differences(ranking.differences)]))
+    order = (*LABELS, OWN_METHOD)
+    figure = plot_utilization(curves, slowest, ranking.utilization, conditions, break_even, order, is_upload)
     return save_figure(figure, folder / "utilization")[0]
 
 
@@ -284,11 +295,12 @@ def _describe_tie(ranking: Ranking, lead: str) -> list[str]:
     return [tie, f"First by the estimate:{lead.removeprefix('Fastest:')}"]
 
 
-def _describe_crossover(crossover: Crossover | None) -> list[str]:
+def _describe_crossover(ranking: Ranking, crossover: Crossover | None) -> list[str]:
     if crossover is None:
         return []
     rate, low, high = (format_rate(float(f"{rate:.2g}")) for rate in (crossover.bandwidth, *crossover.range))
-    return [f"{crossover.method} has the throughput of one site alone at {rate} ({low} to {high})."]
+    direction = "an upload rate of " * find_slowest_rate(ranking.scenario)[1]
+    return [f"{crossover.method} has the throughput of one site alone at {direction}{rate} ({low} to {high})."]
 
 
 def _describe_one_site(alone: RankedMethod, ranking: Ranking, tokens: float | None, names: Sequence[str]) -> str:

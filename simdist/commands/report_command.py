@@ -96,7 +96,7 @@ def report_command(
             raise InputError(f"--set changes only the figure computing_vs_bandwidth; got --figure {figures}")
         files = [*map(shown, write_figures(draw_selected(comparison, wanted, tabulate, inches), folder))]
         print("\n".join(f"Figure: {file} (also .svg and .pdf)" for file in files))
-        _print_caveats(comparison)
+        _print_caveats(comparison, with_conditions=True)
         return {**build_report_data(comparison), "figures": files}
     utilization = tabulate()
     all_tables = build_exported_tables(comparison, utilization)
@@ -116,16 +116,18 @@ def report_command(
             names = VERBOSE_TABLES if verbose else ("bandwidth_needed",)
             _print_details([table for table in all_tables if table.name in names], utilization, comparison)
         print()
-    _print_caveats(comparison)
+    _print_caveats(comparison, with_conditions=latex or selected is not None)
     if not latex and selected is None:
         print(f"Figures: {shown(folder / 'figures')}")
         print(f"Report: {shown(page)}")
     return {**build_report_data(comparison, utilization), "report": shown(page)}
 
 
-def _print_caveats(comparison: Comparison) -> None:
+def _print_caveats(comparison: Comparison, with_conditions: bool) -> None:
+    """Print the notes, ``with_conditions`` if there is no conclusion that opens with those."""
     sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
-    for caveat in dict.fromkeys((*comparison.notices(), *comparison.cautions)):
+    conditions = comparison.condition_notes if with_conditions else []
+    for caveat in dict.fromkeys((*conditions, *comparison.notices(), *comparison.cautions)):
         print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
 
 

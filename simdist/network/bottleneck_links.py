@@ -8,6 +8,7 @@ import networkx as nx
 import numpy as np
 import numpy.typing as npt
 
+from simdist.network.flow_simulator import WindowLimit
 from simdist.network.network import Index, Network
 from simdist.network.topology import Topology
 
@@ -73,6 +74,17 @@ def list_main_rates(topology: Topology, workers: int, setting: str = "bandwidth"
             if isinstance(rate, float):
                 rates.setdefault(rate, []).append(key)
     return dict(sorted(rates.items()))
+
+
+def measure_longest_latency(topology: Topology, workers: int) -> float:
+    """Return the one-way latency of the longest route from the first worker, in seconds."""
+    network = topology.network(workers)
+    return max(network.route(0, worker).latency for worker in range(workers))
+
+
+def has_windows(topology: Topology, workers: int) -> bool:
+    """Return whether the longest route from the first worker limits the bytes that a connection has in flight."""
+    return topology.window_over(measure_longest_latency(topology, workers)) != WindowLimit()
 
 
 class LinkCut:

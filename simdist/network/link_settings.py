@@ -46,7 +46,9 @@ class LinkSettings(LinkAliases):
             trip (RFC 5681; RFC 6928 and Linux use 10). None disables slow start.
         window: maximum bytes in flight per connection, which limits throughput to ``window`` per round trip. None uses
             Linux's 3 MiB (tcp_rmem) for round trips of at least 1 ms, and no limit for closer hosts, which are assumed
-            to use RDMA. Increase it to model tuned hosts or parallel connections.
+            to use RDMA. Increase it to model tuned hosts.
+        parallel_connections: connections over which each transfer is spread. It multiplies ``window``,
+            ``initial_window`` and NCCL's buffer, and may be fractional; None means 1.
         host_bandwidth_per_worker: bit/s per direction between each worker and the other workers on its host (H100
             NVLink: 3.6 Tbit/s); None means unlimited.
         host_bandwidth_shared: bit/s shared by all transfers within a host in both directions, such as through memory or
@@ -65,6 +67,7 @@ class LinkSettings(LinkAliases):
     message_overhead: Seconds = 0.0
     initial_window: PositiveInt | None = None
     window: Bytes | None = None
+    parallel_connections: PositiveFloat | None = None
     host_bandwidth_per_worker: Rate | None = None
     host_bandwidth_shared: Rate | None = None
     host_latency: Seconds = 0.0
@@ -106,14 +109,16 @@ class LinkSettings(LinkAliases):
         """
         if self.initial_window is None:
             return math.inf
-        return float(self.initial_window * ((self.mtu or _DEFAULT_MTU) - self.header_bytes))
+        packets = self.initial_window * (self.parallel_connections or 1.0)
+        return packets * ((self.mtu or _DEFAULT_MTU) - self.header_bytes)
 
     def window_over(self, latency: float) -> WindowLimit:
         """Return how the cap on bytes in flight slows a connection with the given one-way latency in seconds."""
         round_trip = 2 * latency
         if self.window is None and round_trip < LONG_ROUND_TRIP_SECONDS:
             return WindowLimit()
-        return WindowLimit.from_round_trip(self.window or _DEFAULT_WINDOW, round_trip)
+        in_flight = (self.window or _DEFAULT_WINDOW) * (self.parallel_connections or 1.0)
+        return WindowLimit.from_round_trip(in_flight, round_trip)
 
     def variation(self, names: Sequence[str], bandwidths: Floats) -> Variation | None:
         """Combine the trace, jitter and outages for the given links; return None if their bandwidth is constant.

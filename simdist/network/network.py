@@ -113,6 +113,7 @@ class Network:
         long_distance_mask: mask of the long-distance links between switches, whose speed hosts cannot infer from their
             own NICs.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
+        parallel_connections: connections over which each transfer is spread.
 
     Args:
         graph: directed edges with ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex``, which
@@ -165,6 +166,7 @@ class Network:
         self._overhead = settings.message_overhead
         self._window_over = settings.window_over
         self.first_window = settings.first_window
+        self.parallel_connections = settings.parallel_connections or 1.0
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed  # a finder searches on demand
         finder = next((finder for known, finder in tuple(_recent_finders) if known == layout), None)

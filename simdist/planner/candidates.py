@@ -30,6 +30,7 @@ class Candidate:
         study: further overrides for the small model of a convergence study; None to leave the method out of it.
         exact: whether the method makes the baseline's updates if it has the same global batch.
         unsharded: further overrides that apply if the replicas have no shards, and if they make the step faster.
+        is_large_batch: whether its global batch is larger than the given one, so that it does not compete.
     """
 
     label: str
@@ -41,6 +42,7 @@ class Candidate:
     study: Mapping[str, Any] | None = field(default_factory=dict)
     exact: bool = False
     unsharded: Mapping[str, Any] = field(default_factory=dict)
+    is_large_batch: bool = False
 
 
 _RANKS = tuple(2**power for power in range(8))
@@ -122,6 +124,8 @@ CANDIDATES = (
     # A study tunes the row "MuLoCo" for its own model.
     Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
 )
+#: Label of the method in the user's own settings, if it is not one of the candidates.
+OWN_METHOD = "As configured"
 #: The label under which the Python API also lists the baseline if all methods send bf16.
 BF16_LABEL = "AdamW, bf16 gradients"
 _LARGE_BATCH_LABEL = "AdamW, large batch"
@@ -157,12 +161,18 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         accumulate -= accumulate % scenario.accumulate  # a slower GPU's share must be a whole number of examples
     if mesh.replicas > 1 and accumulate > scenario.accumulate:
         label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
-        yield Candidate(label, {"accumulate": accumulate, "accumulate_sync": "last"}, None, study=None)
+        settings = {"accumulate": accumulate, "accumulate_sync": "last"}
+        yield Candidate(label, settings, None, study=None, is_large_batch=True)
     if mesh.replicas > 1 and mesh.stages == 1:
         # One stage replaces each replica, and more micro-batches keep the global batch the same.
         count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
         stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def build_own_candidate(given: Collection[str]) -> Candidate:
+    """Return the user's method, which may repeat its work as Muon does, unless the keys ``given`` fix its form."""
+    return Candidate(OWN_METHOD, {}, None, study=None, unsharded={} if _REPEATED.keys() & given else _REPEATED)
 
 
 def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:

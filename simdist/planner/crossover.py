@@ -1,12 +1,12 @@
-"""The bandwidth at which the best method of a ranking has the throughput of one site alone."""
+"""What a ranking's curves say about its best method: its margin, and the bandwidth at which it matches one site."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from simdist.network.bottleneck_links import list_main_rates
 from simdist.planner.ranking import RankedMethod, Ranking
-from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
+from simdist.planner.retiming import find_slow_link, find_slowest_rate, retime_step, scale_slow_links
+from simdist.results.compare.margins import Margin, measure_margin
 from simdist.timing.compute.uncertainty import find_compute_range
 from simdist.timing.shared_results import SharedResults
 
@@ -53,18 +53,33 @@ def find_crossover(ranking: Ranking) -> Crossover | None:
     return None
 
 
+def find_margin(ranking: Ranking) -> Margin | None:
+    """Return the margin of the fastest method on the given link over those that do not tie with it."""
+    rate, _ = find_slow_link(ranking.scenario)
+    curves = {}
+    for method in ranking.rivals:
+        days_per_second = method.plan.count_days(1) / method.plan.step_seconds
+        if curve := list_step_seconds(method):
+            curves[method.candidate.label] = {one: seconds * days_per_second for one, seconds in curve.items()}
+    winners = [method.candidate.label for method in ranking.tied]
+    return measure_margin(curves, winners, rate, rate) if winners[0] in curves else None
+
+
+def list_step_seconds(method: RankedMethod) -> dict[float, float]:
+    """Return a method's step time at the ascending bandwidths of its curve."""
+    useful = method.plan.utilisation * method.plan.step_seconds
+    return {rate: useful / utilization for rate, utilization in sorted(method.curve.items()) if utilization}
+
+
 def _list_curve_points(method: RankedMethod) -> list[tuple[float, float]]:
     """Return the factor by which the links are slowed, and the step time, along a method's curve, slowest first."""
     own, _ = find_slow_link(method.plan.scenario)
-    useful = method.plan.utilisation * method.plan.step_seconds
-    return [(own / rate, useful / utilization) for rate, utilization in sorted(method.curve.items()) if utilization]
+    return [(own / rate, seconds) for rate, seconds in list_step_seconds(method).items()]
 
 
 def _describe(ranking: Ranking, label: str, slowness: float) -> Crossover:
     scenario = ranking.scenario
-    rate, _ = find_slow_link(scenario)
-    if scenario.network.has_uplinks:
-        rate = min(rate, *list_main_rates(scenario.network, scenario.workers))
+    rate, _ = find_slowest_rate(scenario)
     low, high = find_compute_range(scenario.compute).crossover
     bandwidth = rate / slowness
     return Crossover(label, bandwidth, (low * bandwidth, high * bandwidth))

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
-from itertools import pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -20,18 +19,24 @@ from simdist.planner.candidates import (
     BASELINE,
     BF16_LABEL,
     Candidate,
+    build_own_candidate,
     list_bf16_baselines,
     list_candidates,
     select_precision,
 )
+from simdist.planner.candidates import OWN_METHOD as OWN_METHOD
 from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
+from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.published_losses import PublishedLoss, find_published_loss
 from simdist.planner.retiming import find_slow_link, retime_step, scale_slow_links
+from simdist.planner.reversals import Reversal, find_longer_interval, find_overtaker, measure_local_step
 from simdist.planner.site_selection import (
+    Planner,
+    SitePlan,
     SubsetPlan,
     UnhelpfulSites,
     has_unequal_sites,
@@ -39,6 +44,8 @@ from simdist.planner.site_selection import (
     plan_best_subset,
 )
 from simdist.planner.step_range import could_tie
+from simdist.results.compare.conditions import Difference
+from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
@@ -46,8 +53,6 @@ from simdist.scenario.overrides import override
 from simdist.timing.shared_results import SharedResults
 
 DEFAULT_UTILIZATION = 0.8
-#: Label of the method in the user's own settings, if it is not one of the candidates.
-OWN_METHOD = "As configured"
 #: Label of the baseline on one site alone.
 ONE_SITE = "AdamW, one site"
 #: Multiples of the cluster's bandwidth at which the utilization is estimated.
@@ -85,8 +90,9 @@ class RankedMethod:
 
     Attributes:
         curve: compute utilization by the rate of the slow links in bit/s.
-        break_even_token_factor: how many times the tokens of AdamW on one site the method processes in the same time.
-            It beats one site if it needs fewer to reach the same loss. None if no such run fits in memory.
+        break_even_token_factor: how many times the tokens of AdamW on one site, at the same global batch, the method
+            processes in the same time. It beats one site if it needs fewer to reach the same loss. None if no such run
+            fits in memory.
         fit: the result of the search for a layout. ``plan`` uses that layout, if one fits.
     """
 
@@ -101,12 +107,16 @@ class RankedMethod:
     @property
     def layout(self) -> dict[str, Any]:
         """The overrides of the chosen layout; empty if that is the scenario's own, or none fits in memory."""
-        return self.fit.settings if self.fit and self.fit.plan else {}
+        return {key: value for key, value in self._fitted.items() if key != CONNECTIONS_KEY}
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The overrides of the method and its layout."""
-        return {**self.candidate.settings, **self.layout}
+        """The overrides of the method, its layout and its connections."""
+        return {**self.candidate.settings, **self._fitted}
+
+    @property
+    def _fitted(self) -> dict[str, Any]:
+        return self.fit.settings if self.fit and self.fit.plan else {}
 
     @property
     def published(self) -> PublishedLoss | None:
@@ -145,7 +155,7 @@ class RankedMethod:
 
 @dataclass(frozen=True)
 class Ranking:
-    """Methods in order of time per token, with those that exceed the device's memory last.
+    """Methods in order of time per token, followed by those at a larger batch and those that exceed the memory.
 
     Attributes:
         scenario: the model and cluster.
@@ -156,6 +166,8 @@ class Ranking:
         unhelpful_sites: of unequal sites, those that the fastest method across sites does not need.
         _bf16_rows: the baselines in bf16, if ``methods`` send another precision; see :func:`add_bf16_label`.
         subset: the plan without ``unhelpful_sites``.
+        differences: the conditions that planning could not make equal between the rows at the given batch.
+        reversals: the larger batch and the longer intervals under which another method wins, if any do.
     """
 
     scenario: Scenario
@@ -167,6 +179,14 @@ class Ranking:
     unhelpful_sites: UnhelpfulSites | None = None
     _bf16_rows: tuple[RankedMethod, ...] = ()
     subset: SubsetPlan | None = None
+    differences: tuple[Difference, ...] = ()
+    reversals: tuple[Reversal, ...] = ()
+
+    @property
+    def rivals(self) -> list[RankedMethod]:
+        """The rows that compete: those that fit in memory at the given batch."""
+        rows = (one for one in self.methods if one.candidate.label != BF16_LABEL and not one.candidate.is_large_batch)
+        return [one for one in rows if one.plan.memory.fits()]
 
     @property
     def one_site(self) -> RankedMethod | None:
@@ -176,8 +196,8 @@ class Ranking:
     @property
     def tied(self) -> tuple[RankedMethod, ...]:
         """The first method, and the others that fit and may be as fast within the ranges of their step times."""
-        leader, *others = (method for method in self.methods if method.candidate.label != BF16_LABEL)
-        return leader, *(one for one in others if one.plan.memory.fits() and could_tie(leader.plan, one.plan))
+        leader, *others = self.rivals or self.methods[:1]
+        return leader, *(one for one in others if could_tie(leader.plan, one.plan))
 
     def to_dict(self, tokens: float | None = None) -> dict[str, Any]:
         """Return the ranking as plain data, with the days that ``tokens`` take."""
@@ -189,6 +209,8 @@ class Ranking:
             "left_out": dict(self.left_out),
             "best_site": self.best_site,
             "unhelpful_sites": self.subset and self.subset.to_dict(tokens),
+            "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
+            "reversals": [reversal._asdict() for reversal in self.reversals],
         }
 
 
@@ -205,10 +227,11 @@ def rank_methods(
 
     Args:
         utilization: the target fraction of a step spent in forward and backward passes.
-        on_plan: called with each method's label and estimate as soon as it is known.
+        on_plan: called with the label and estimate of each row at the given batch, as soon as it is known.
         traces_curves: whether to compute every method's ``curve`` now, on another core, instead of when it is read.
         given: the dotted keys that the user has set, which the choice of precision and layouts respects.
-        on_order: called as soon as the order is known. Reading a method's target, curve or bottleneck then waits.
+        on_order: called as soon as the order at the given batch is known, without the other rows and the reversals.
+            Reading a method's target, curve or bottleneck then waits.
 
     Raises:
         InputError: if the target is not between 0 and 1, or the baseline cannot be planned.
@@ -219,14 +242,14 @@ def rank_methods(
     scenario = override(scenario, precision)
     base = vary_scenario(scenario, BASELINE)
     simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
-    planner = LayoutSearch(base, given, simulators).plan_shared
+    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
     rows: list[RankedMethod] = []
     analyses = ForkedBatches[_Analysis]()
     left_out: dict[str, str] = {}
 
     def add_row(candidate: Candidate, estimate: RunEstimate, fit: MemoryFit) -> RunEstimate:
         candidate = replace(candidate, settings={**candidate.settings, **precision})
-        if on_plan is not None:
+        if on_plan is not None and not candidate.is_large_batch:
             on_plan(candidate.label, estimate)
         wait = analyses.add(partial(_analyze, candidate, estimate, utilization, simulators, traces_curves))
         target = Deferred(lambda: wait().target)
@@ -234,15 +257,7 @@ def rank_methods(
         rows.append(RankedMethod(candidate, estimate, target, curve, Deferred(lambda: wait().bottleneck), fit=fit))
         return estimate
 
-    plain = plan(base, simulators)
-    first, *others = list_candidates(base, plain.global_batch)
-    baseline = add_row(first, *planner(base))
-    scenarios = {first.label: base}
-    for candidate in (*others, Candidate(OWN_METHOD, {}, None, study=None)):
-        # Rows without a key need their own layout search, which is as slow as the analysis of the others.
-        if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
-            load_kernel_ahead(_REPLAYS_PER_PLAN)
-            analyses.start()
+    def add_method(candidate: Candidate) -> None:
         try:
             varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
@@ -250,6 +265,17 @@ def rank_methods(
                 add_row(chosen, *planned)
         except InputError as error:
             left_out[candidate.label] = str(error)
+
+    plain = plan(base, simulators)
+    first, *others = list_candidates(base, plain.global_batch)
+    baseline = add_row(first, *planner(base))
+    scenarios = {first.label: base}
+    for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(given)):
+        # Rows without a key need their own layout search, which is as slow as the analysis of the others.
+        if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
+            load_kernel_ahead(_REPLAYS_PER_PLAN)
+            analyses.start()
+        add_method(candidate)
     winner = min(rows, key=lambda row: _rank_plan(row.plan))
     alone = None
     try:
@@ -259,38 +285,98 @@ def rank_methods(
         left_out[ONE_SITE] = str(error)
     if alone is not None:
         add_row(Candidate(ONE_SITE, alone.settings, None, study=None, exact=True), alone.plan, alone.fit)
+    subset = None
+    if winner.plan.memory.fits() and has_unequal_sites(base):
+        subset = plan_best_subset(scenarios[winner.candidate.label], winner.plan, alone, planner)
+    ranking = Ranking(
+        scenario,
+        _sort_methods([_add_break_even(row, alone) for row in rows]),
+        baseline,
+        utilization,
+        left_out,
+        best_site=alone.site if alone else None,
+        unhelpful_sites=subset.unhelpful if subset else None,
+        subset=subset,
+    )
+    plans = {row.candidate.label: row.plan for row in ranking.rivals}
+    ranking = replace(ranking, differences=tuple(planner.find_differences(plans)))
+    if on_order is not None:
+        on_order(ranking)
+
+    for candidate in (one for one in others if one.is_large_batch):
+        add_method(candidate)
     listed = len(rows)
     if base.codecs["grads"] != "bf16":
         for candidate in list_bf16_baselines([first, *others]):
             with suppress(InputError):  # another setting fixes the precision
                 add_row(candidate, *planner(vary_scenario(base, candidate.settings)))
-    subset = None
-    if winner.plan.memory.fits() and has_unequal_sites(base):
-        subset = plan_best_subset(scenarios[winner.candidate.label], winner.plan, alone, planner)
-    if alone is not None and alone.fit.plan is not None:
-        days = alone.fit.plan.count_days(1)
-        rows = [replace_lazily(one, break_even_token_factor=days / one.plan.count_days(1)) for one in rows]
-    ranked = _sort_methods(rows[:listed])
-    site = alone.site if alone else None
-    unhelpful = subset.unhelpful if subset else None
-    ranking = Ranking(scenario, ranked, baseline, utilization, left_out, site, unhelpful, tuple(rows[listed:]), subset)
-    if on_order is not None:
-        on_order(ranking)
+    analyses.start()
+    winners = [row.candidate.label for row in ranking.tied]
+    reversals = [find_longer_interval(plans, winners) if plans else None]
+    large_alone = None
+    if large := next((row for row in rows[:listed] if row.candidate.is_large_batch), None):
+        with suppress(InputError):  # the given batch has the same obstacle, which is reported
+            large_alone = alone and plan_best_site(scenarios[large.candidate.label], simulators, planner)
+            reversals.insert(0, _find_larger_batch(ranking, large, large_alone, scenarios, planner))
+    rows = [_add_break_even(row, large_alone if row.candidate.is_large_batch else alone) for row in rows]
     analyses.finish()
-    return ranking
+    return replace(
+        ranking,
+        methods=_sort_methods(rows[:listed]),
+        _bf16_rows=tuple(rows[listed:]),
+        reversals=tuple(filter(None, reversals)),
+    )
+
+
+def _add_break_even(row: RankedMethod, alone: SitePlan | None) -> RankedMethod:
+    if alone is None or alone.fit.plan is None:
+        return row
+    return replace_lazily(row, break_even_token_factor=alone.fit.plan.count_days(1) / row.plan.count_days(1))
+
+
+def _find_larger_batch(
+    ranking: Ranking, large: RankedMethod, alone: SitePlan | None, scenarios: Mapping[str, Scenario], planner: Planner
+) -> Reversal | None:
+    """Give the batch of the row ``large`` to AdamW, one site and the best method across sites, and find a new winner.
+
+    Args:
+        alone: one site at that batch.
+        scenarios: the scenario of each row across sites, the baseline's first.
+    """
+    best = next((row for row in ranking.rivals if row is not ranking.one_site), None)
+    if best is None:
+        return None
+    baseline = next(iter(scenarios))
+    fits = {baseline: large.fit, ONE_SITE: alone and alone.fit}
+    days = {label: fit.plan.count_days(1) for label, fit in fits.items() if fit and fit.plan}
+    winners = [row.candidate.label for row in ranking.tied]
+    label = best.candidate.label
+    if label not in days:
+        # A larger batch slows no method down, so a winner that is not overtaken as it is needs no other plan.
+        if label in winners and not find_overtaker({**days, label: best.plan.count_days(1)}, [label]):
+            return None
+        multiple = scenarios[large.candidate.label].accumulate / scenarios[baseline].accumulate
+        changes = {"accumulate": round(multiple * scenarios[label].accumulate), "accumulate_sync": "last"}
+        if (estimate := planner(vary_scenario(scenarios[label], changes))[1].plan) is not None:
+            days[label] = estimate.count_days(1)
+    if not days or (overtaker := find_overtaker(days, winners)) is None:
+        return None
+    settings = {"accumulate": large.candidate.settings["accumulate"]}
+    return Reversal("batch", *overtaker, settings, large.plan.global_batch)
 
 
 def _plan_fastest_form(
-    candidate: Candidate, scenario: Scenario, planner: Callable[[Scenario], tuple[RunEstimate, MemoryFit]]
+    candidate: Candidate, scenario: Scenario, planner: Planner
 ) -> tuple[Candidate, Scenario, tuple[RunEstimate, MemoryFit]]:
     """Return the candidate with its scenario and plan, including its ``unsharded`` settings if they are faster."""
     planned = planner(scenario)
     mesh = planned[0].scenario.mesh
     if candidate.unsharded and mesh.shards == 1 and mesh.replicas > 1:
-        varied = vary_scenario(scenario, candidate.unsharded)
-        rival = planner(varied)
-        if _rank_plan(rival[0]) < _rank_plan(planned[0]):
-            return replace(candidate, settings={**candidate.settings, **candidate.unsharded}), varied, rival
+        with suppress(InputError):  # the user's optimizer need not have these settings
+            varied = vary_scenario(scenario, candidate.unsharded)
+            rival = planner(varied)
+            if _rank_plan(rival[0]) < _rank_plan(planned[0]):
+                return replace(candidate, settings={**candidate.settings, **candidate.unsharded}), varied, rival
     return candidate, scenario, planned
 
 
@@ -305,7 +391,11 @@ def add_bf16_label(ranking: Ranking) -> Ranking:
 
 
 def _sort_methods(methods: list[RankedMethod]) -> tuple[RankedMethod, ...]:
-    return tuple(sorted(methods, key=lambda method: _rank_plan(method.plan)))
+    def rank(method: RankedMethod) -> tuple[bool, bool, float]:
+        is_too_large, days = _rank_plan(method.plan)
+        return is_too_large, method.candidate.is_large_batch, days
+
+    return tuple(sorted(methods, key=rank))
 
 
 def _rank_plan(estimate: RunEstimate) -> tuple[bool, float]:
@@ -378,9 +468,8 @@ def _find_target_setting(
         local = estimate_seconds(n + 1) - estimate_seconds(n)
         overhead = estimate_seconds(n) - n * local
     else:
-        ends = [0.0, *estimate._columns["simulated_seconds"]]
-        local = min(end - start for start, end in pairwise(ends))
-        overhead = ends[-1] - estimate.steps * local
+        local = measure_local_step(estimate)
+        overhead = estimate.steps * (estimate.step_seconds - local)
     if useful / target <= local:
         return TargetSetting(key, current, None, useful / local)
     interval = max(candidate.min_interval, math.ceil(overhead / (useful / target - local)))

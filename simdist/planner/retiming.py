@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Protocol
 
-from simdist.network.bottleneck_links import scale_rates
+from simdist.network.bottleneck_links import list_main_rates, scale_rates
 from simdist.network.builtin_topologies.sites import Sites
 from simdist.runs.replay.core import replay
 from simdist.timing.shared_results import SharedResults
@@ -47,6 +47,13 @@ def find_slow_link(scenario: Scenario) -> tuple[float, float]:
     if has_link_values(network, "latencies"):
         latency = max((link["latency"] for link in links), default=latency)
     return rate, latency
+
+
+def find_slowest_rate(scenario: Scenario) -> tuple[float, bool]:
+    """Return the lowest rate of the slow links in either direction in bit/s, and whether only uploads have it."""
+    download, _ = find_slow_link(scenario)
+    lowest = min(list_main_rates(scenario.network, scenario.workers)) if scenario.network.has_uplinks else download
+    return min(lowest, download), lowest < download
 
 
 def scale_slow_links(scenario: Scenario, factor: float) -> Scenario:

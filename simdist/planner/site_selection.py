@@ -16,12 +16,14 @@ from simdist.planner.core import RunEstimate, SimulatorCache
 from simdist.planner.memory_fit import MemoryFit, change_plan, plan_in_memory, rank_fit
 from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.remedies import MIN_SPEEDUP
-from simdist.runs.batch_split import MAX_ACCUMULATE, keep_global_batch, list_worker_speeds
+from simdist.runs.batch_split import keep_global_batch, list_worker_speeds
 from simdist.runs.one_site import list_sites, measure_site_speed, select_sites
 from simdist.scenario import Scenario
 
 #: Subsets of sites that are planned, at most.
 MAX_SUBSETS = 4
+#: One site accumulates at most this many micro-batches, because each is planned and more gain almost nothing.
+MAX_SITE_ACCUMULATE = 128
 #: Chooses a layout for a scenario, and returns the estimate in it, as :func:`plan_in_memory` does.
 Planner: TypeAlias = Callable[[Scenario], tuple[RunEstimate, MemoryFit]]
 
@@ -103,7 +105,7 @@ def plan_best_site(scenario: Scenario, simulators: SimulatorCache, planner: Plan
 def _plan_site(scenario: Scenario, sites: list[list[int]], index: int, planner: Planner) -> SitePlan:
     """Plan one site, accumulating toward the cluster's global batch unless memory makes a smaller one faster."""
     settings = keep_global_batch(scenario, _select(scenario, sites, [index]))
-    most = min(settings["accumulate"], max(scenario.accumulate, MAX_ACCUMULATE))
+    most = min(settings["accumulate"], max(scenario.accumulate, MAX_SITE_ACCUMULATE))
     found = []
     for count in dict.fromkeys((most, 1)):  # accumulating needs memory for gradients and activations at once
         chosen = {**settings, "accumulate": count, "accumulate_sync": scenario.accumulate_sync if count > 1 else "last"}

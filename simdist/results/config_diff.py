@@ -38,6 +38,11 @@ def flatten_with_indices(data: Mapping[str, Any], keys: Iterable[str]) -> dict[s
     return result
 
 
+def format_value(value: Any) -> str:
+    """Return a setting's value as it is written on the command line."""
+    return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
 def canonical_json(value: Any) -> str:
     """Serialize plain data to a string that ignores key order and treats 1 and 1.0 as equal.
 

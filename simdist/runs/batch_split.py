@@ -11,8 +11,7 @@ from simdist.scenario import Scenario
 from simdist.scenario.overrides import override
 from simdist.timing.compute.settings import WorkerGroup
 
-#: Derived layouts, such as the large-batch and one-site rows, accumulate at most this many micro-batches, because each
-#: one is planned.
+#: Derived layouts, such as the large-batch row, accumulate at most this many micro-batches, because each is planned.
 MAX_ACCUMULATE = 32
 #: The default number of micro-batches is the smallest whose split uses this fraction of the GPUs' combined speed.
 MIN_BALANCE = 0.9

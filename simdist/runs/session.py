@@ -15,6 +15,7 @@ from simdist.machine.numerics_fingerprint import MACHINE_TITLES, describe_mismat
 from simdist.results.io.perfetto import PerfettoTrace
 from simdist.results.io.recorder import Recorder, params_sha256
 from simdist.results.io.step_columns import DETECTION_COLUMNS, is_metric_column
+from simdist.runs.batch_split import count_micro_batches
 from simdist.runs.callbacks import NO_CALLBACKS
 from simdist.runs.folder import summarize_run
 from simdist.runs.observers import RunObserver
@@ -199,6 +200,9 @@ class Session:
             "final_val_loss": _finite_or_none(measured[-1]) if measured else None,
             "final_val_loss_is": _describe_val_loss(rows, self.scenario.evaluation.of),
             **{f"final_{name}": _finite_or_none(value) for name, value in metrics.items()},
+            "parameters": sum(math.prod(param.shape) for unit in self.job.task.units for param in unit.params),
+            "global_batch": round(self.job.task.samples_per_step * count_micro_batches(self.scenario)),
+            "batch_unit": self.job.task.unit,
             **({"unequal_batches": True} if self.job.task.differs_from_plan else {}),
             "loss_unit": self.scenario.workload.loss_unit,
             **{name: rows[-1][name] for name in DETECTION_COLUMNS if rows and rows[-1].get(name) is not None},

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +40,7 @@ def build_comparison(
     *,
     retime: Mapping[str, list[Any]] = {},
     requested: Sequence[Path] = (),
+    given: Collection[str] = (),
     explained: bool = False,
 ) -> Comparison:
     """Compare the runs below ``paths`` with each other and with one site alone.
@@ -51,14 +52,16 @@ def build_comparison(
         retime: the grid at which the user has just had the runs retimed, which takes precedence over stored retimings.
             If it varies more than the bandwidth, one point gives the times, and the others are alternatives.
         requested: the same as the folders of retimings, if there is no grid.
+        given: the keys of that request. Like those of ``retime`` and ``by``, they are not changed for equal conditions.
         explained: whether to find the bottlenecks, and test the conclusion under other assumptions.
     """
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
         runs = find_runs(paths)
         simulator = RunSimulator()
+        kept = {*given, *retime, *(by or ())}
 
         def compare_retimings(folders: Sequence[Path]) -> Comparison:
-            comparison = compare_alike(runs, target, by, folders, simulator)
+            comparison = compare_alike(runs, target, by, folders, simulator, kept)
             return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
 
         first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
@@ -74,7 +77,7 @@ def build_comparison(
             asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
         usual = [
             one
-            for one in list_alternatives(comparison)
+            for one in list_alternatives(comparison, kept)
             if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
         ]
         return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])

@@ -6,7 +6,6 @@ Every table and figure therefore reads the same settings, times and bytes from i
 
 from __future__ import annotations
 
-import json
 import math
 import os
 from collections.abc import Mapping, Sequence
@@ -14,9 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from simdist.results.compare.labels import join_labels, join_words, rate_label
+from simdist.results.compare.labels import join_words, rate_label
+from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.timings import describe_training, hash_results, key_without_bandwidth, list_bandwidths
-from simdist.results.config_diff import canonical_json, flatten_config
+from simdist.results.config_diff import canonical_json, flatten_config, format_value
 from simdist.results.io.run_reader import Run, get_bandwidth, read_retimed_run, read_retiming_conditions
 from simdist.timing.compute.uncertainty import read_speed_settings
 
@@ -116,16 +116,14 @@ def list_changes(own: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, 
 
 def list_shown_changes(run: Run) -> dict[str, Any]:
     """Return the overrides under which a run is shown, as a user would give them to ``--retime``."""
-    return {key: value for key, value in run.changes.items() if key != "network.bandwidth" and value is not None}
+    # A report shares out the connections itself, and differently for each method.
+    hidden = ("network.bandwidth", *[CONNECTIONS_KEY] * (run.retimed_folder is None))
+    return {key: value for key, value in run.changes.items() if key not in hidden and value is not None}
 
 
 def format_changes(changes: Mapping[str, Any]) -> list[str]:
     """Return overrides as the ``KEY=VALUE`` arguments of a command."""
-    return [f"{key}={_format_value(value)}" for key, value in changes.items()]
-
-
-def _format_value(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value, default=str)
+    return [f"{key}={format_value(value)}" for key, value in changes.items()]
 
 
 def describe_unshown_retimings(runs: Sequence[Run]) -> list[str]:
@@ -181,16 +179,17 @@ def find_subjects(runs: Sequence[Run]) -> set[str]:
     return {key for group in groups for key in _find_differing_keys([*map(flatten_assumptions, group)])}
 
 
-def describe_differences(runs: Mapping[str, Run]) -> str:
-    """Return a sentence on the assumptions that differ between methods but are not being compared; empty if none do.
+def list_timing_differences(runs: Mapping[str, Run]) -> dict[str, dict[str, str]]:
+    """Return key -> label -> value for the assumptions that differ between methods but are not being compared.
 
     Args:
         runs: one run of each method, by label.
     """
     settings = {label: flatten_assumptions(run) for label, run in runs.items()}
-    subjects = find_subjects([*runs.values()])
+    # Methods need different numbers of connections per transfer to have the same total, which is checked instead.
+    subjects = {*find_subjects([*runs.values()]), CONNECTIONS_KEY}
     values = {
-        key: {label: _format_value(one[key]) if key in one else "unset" for label, one in settings.items()}
+        key: {label: format_value(one[key]) if key in one else "unset" for label, one in settings.items()}
         for key in _find_differing_keys([*settings.values()])
         if key not in subjects
     }
@@ -198,15 +197,4 @@ def describe_differences(runs: Mapping[str, Run]) -> str:
     rates = [set(list_bandwidths(run)) for run in runs.values()]
     if len(trainings) == len(runs) and all(rates) and not set.intersection(*rates):
         values["network.bandwidth"] = {label: rate_label(run.bandwidth or 0) for label, run in runs.items()}
-    if not values:
-        return ""
-    parts = [f"{key} ({_list_values(by_label)})" for key, by_label in values.items()]
-    option = f"--retime {next(iter(values))}=VALUE"
-    return f"The runs are not timed alike: they differ in {join_words(parts, limit=3)}. Align them with {option}."
-
-
-def _list_values(by_label: Mapping[str, str]) -> str:
-    labels: dict[str, list[str]] = {}
-    for label, value in by_label.items():
-        labels.setdefault(value, []).append(label)
-    return "; ".join(f"{value} for {join_labels(some, limit=2)}" for value, some in labels.items())
+    return values

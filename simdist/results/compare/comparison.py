@@ -17,11 +17,13 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from simdist.results.compare.assumptions import describe_differences, describe_unshown_retimings, select_retimings
+from simdist.results.compare.assumptions import describe_unshown_retimings, select_retimings
 from simdist.results.compare.budgets import merge_budgets
+from simdist.results.compare.conditions import TIMING, Difference
 from simdist.results.compare.fastest_ranges import FastestRange, add_significance, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve
 from simdist.results.compare.labels import rate_label
+from simdist.results.compare.link_use import LinkUse
 from simdist.results.compare.loss_metrics import (
     USER_TARGET_RULE,
     LossKind,
@@ -31,6 +33,7 @@ from simdist.results.compare.loss_metrics import (
     sent_per_worker,
     value_at_targets,
 )
+from simdist.results.compare.margins import Margin, measure_margin
 from simdist.results.compare.methods import Method, find_lower_target, group_methods, share_target
 from simdist.results.compare.metric_targets import parse_target
 from simdist.results.compare.one_site import (
@@ -41,6 +44,7 @@ from simdist.results.compare.one_site import (
     measure_one_site,
 )
 from simdist.results.compare.ranking import Ranking, Verdict, rank_methods
+from simdist.results.compare.run_conditions import find_run_differences
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
     Timings,
@@ -63,7 +67,7 @@ MAX_SHOWN_METHODS = 10
 OWN_NETWORK = "own network"
 #: cached properties that comparisons at different targets share
 _INDEPENDENT_OF_TARGET = (
-    "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks", "timing_differences",
+    "differences", "final_losses", "final_loss_verdict", "mixes_revisions", "panel_networks", "timed_networks",
     "traffic", "well_tuned",
 )  # fmt: skip
 
@@ -116,9 +120,10 @@ class Comparison:
         alone: the times on one site of the methods whose losses would be the same there.
         one_site_obstacles: why other methods could not be planned on one site; None if no such plan is needed.
         baseline_target: the default target, if too few methods reach it and ``target`` is a loss that they share.
-        alignment: a sentence on the runs that were retimed to match the others; empty if none were.
+        alignment: sentences on the runs that were retimed to match the others; empty if none were.
         alternatives: the other assumptions under which the conclusion was tested.
         bottlenecks: method -> name of the first and the last of :attr:`networks` -> what limits a step there.
+        link_use: the overlap and the connections that the runs achieve, by folder, where their recordings were read.
     """
 
     runs: Sequence[Run]
@@ -136,6 +141,7 @@ class Comparison:
     alignment: str = ""
     alternatives: Sequence[Alternative] = ()
     bottlenecks: Mapping[str, Mapping[str, StepLimit]] = field(default_factory=dict)
+    link_use: Mapping[Path, LinkUse] = field(default_factory=dict)
 
     def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
         """Yield the comparison at each of ``losses``, which are values of the target's curve.
@@ -187,9 +193,32 @@ class Comparison:
         return bool(describe_revisions(self.runs))
 
     @cached_property
+    def differences(self) -> list[Difference]:
+        """The conditions that differ between the methods, other than those being compared."""
+        return find_run_differences(self.shown, self.tunings, self.link_use)
+
+    @property
+    def condition_notes(self) -> list[str]:
+        """The sentences that precede any verdict: which conditions differ, and which were made equal."""
+        return [*(difference.describe() for difference in self.differences), *filter(None, [self.alignment])]
+
+    @property
     def timing_differences(self) -> str:
-        """A sentence on the timing assumptions that differ between methods, other than those being compared."""
-        return describe_differences(self.first_runs)
+        """The sentences of :attr:`differences` on timing settings."""
+        return " ".join(one.describe() for one in self.differences if one.condition is TIMING)
+
+    @property
+    def fixed_upload(self) -> bool:
+        """Whether uploads have rates of their own, so that the bandwidths are download rates."""
+        networks = (run.conditions["network"] for run in self.shown_runs)
+        return any(one.get("upload") or any(one.get("uploads") or ()) for one in networks)
+
+    def measure_margin(self, fastest: FastestRange) -> Margin | None:
+        """Return the margin by which one of :attr:`ranges` is won; None if all choices tie, or it has no curves."""
+        if not self.ranges:
+            return None
+        curves = {**self.one_site_curve, **self.time_curves}
+        return measure_margin(curves, fastest.labels, fastest.low, fastest.high, not self.fixed_upload)
 
     @cached_property
     def ranges(self) -> list[FastestRange]:

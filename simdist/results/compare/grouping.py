@@ -104,7 +104,7 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
     def decides(key: str) -> bool:
         if by is not None:
             return any(key == one or key.startswith(f"{one}.") for one in by)
-        return not (_EXECUTION_KEYS.fullmatch(key) or _TUNED.fullmatch(key))
+        return _defines_method(key)
 
     choices = [{key: value for key, value in one.items() if decides(key)} for one in settings]
     labels = ["" if by is not None else str(scenario.get("label") or "") for scenario in scenarios]
@@ -121,6 +121,15 @@ def identify_runs(scenarios: Sequence[Mapping[str, Any]], by: Sequence[str] | No
         RunIdentity(names[key], {tuned: one.get(tuned) for tuned in varied[key]}, int(scenario.get("seed") or 0))
         for key, one, scenario in zip(keys, settings, scenarios, strict=True)
     ]
+
+
+def select_method_settings(scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a scenario by dotted keys, without its seed, tuned hyperparameters and execution settings."""
+    return {key: value for key, value in _flatten_scenario(scenario).items() if _defines_method(key)}
+
+
+def _defines_method(key: str) -> bool:
+    return not (_EXECUTION_KEYS.fullmatch(key) or _TUNED.fullmatch(key))
 
 
 def _separate_curves(labels: Sequence[str], settings: Sequence[FlatSettings]) -> list[str]:

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from simdist.errors import InputError, suggest
 from simdist.results.compare.comparison import OWN_NETWORK, Comparison
+from simdist.results.compare.conditions import summarize_differences
 from simdist.results.compare.labels import list_labels
 from simdist.results.compare.loss_metrics import Metric, describe_smoothing
 from simdist.results.compare.metric_targets import list_metrics
@@ -105,8 +106,9 @@ def draw_selected(
 
 
 def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
-    """Return where a figure's data come from and, if it shows what is fastest, what its times assume."""
-    assumptions = summarize_assumptions(comparison) if drawn.names_winner else ""
+    """Return where a figure's data come from, its unequal conditions, and what a winner's time assumes."""
+    unequal = summarize_differences(comparison.differences)
+    assumptions = summarize_assumptions(comparison) if drawn.names_winner else unequal
     return "; ".join(filter(None, [comparison.origin, assumptions]))
 
 

@@ -30,6 +30,7 @@ def plot_utilization(
     conditions: str,
     one_site: Mapping[float, float] | None = None,
     order: Sequence[str] = (),
+    is_upload: bool = False,
 ) -> Figure:
     """Draw each method's compute utilization against the bandwidth of the slow links.
 
@@ -39,6 +40,7 @@ def plot_utilization(
         conditions: what is held constant, for the axis label.
         one_site: by bandwidth, the utilization at which the cluster is as fast as one of its sites alone.
         order: all methods that may occur. A method's name and position here set its style, whatever its rank.
+        is_upload: whether the bandwidths are upload rates, which are lower than the download rates.
     """
     figure, (axes,) = new_figure(3.9)
     known = list(dict.fromkeys((*order, *curves)))
@@ -50,7 +52,7 @@ def plot_utilization(
     for label, curve in curves.items():
         axes.plot(list(curve), list(curve.values()), label=label, **styles[label].keywords())
     set_bandwidth_axis(axes, [rate for curve in curves.values() for rate in curve])
-    axes.set_xlabel(f"Slow-link bandwidth (log scale)\n{conditions}")
+    axes.set_xlabel(f"Slow-link {'upload rate' if is_upload else 'bandwidth'} (log scale)\n{conditions}")
     axes.set_ylim(0, 1.06)
     axes.yaxis.set_major_formatter(PercentFormatter(1.0))
     axes.set_ylabel("Compute utilization")

@@ -105,6 +105,11 @@ class Run:
         return self.retimed_folder or self.path
 
     @property
+    def recorded_path(self) -> Path:
+        """The folder of the recording, which for one of a run's stored retimings is that of the run."""
+        return self.path.parent.parent if self.path.parent.name == "retimed" else self.path
+
+    @property
     def saved(self) -> Mapping[str, Any]:
         """The scenario as stored on disk, before any upgrade to the current keys."""
         return self.original or self.scenario

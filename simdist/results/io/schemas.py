@@ -125,7 +125,9 @@ class Summary(FileSchema):
     repetition: StoredRepetition | None = None
     privacy: StoredPrivacy | None = None
     estimated_from_steps: Count | None = None
+    parameters: Count = 0
     global_batch: Count = 0
+    batch_unit: str = ""
     notes: list[str] = Field(default_factory=list)
     mesh_changes: list[MeshChange] = Field(default_factory=list)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from simdist.results.compare.assumptions import flatten_assumptions, format_changes, list_shown_changes
 from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.conditions import summarize_differences
 from simdist.results.compare.labels import LABEL_DEFINITIONS, display_name, format_setting, join_words, rate_label
 from simdist.results.compare.privacy import describe_privacy
 from simdist.results.config_diff import flatten_config
@@ -62,8 +63,9 @@ def _describe_scenarios(comparison: Comparison, settings: Sequence[Mapping[str, 
     seeds = _list_values(map(str, sorted({len(method.runs) for method in comparison.shown})))
     partitions = _list_values(str(one.get("workload.partition.name") or "none") for one in settings)
     divided = "" if partitions == "none" else f"partition: {partitions}"
-    sizes = sorted({run.summary["global_batch"] for run in comparison.shown_runs if "global_batch" in run.summary})
-    batches = f"global batch {_list_values(f'{size:,}' for size in sizes)}" if sizes else ""
+    summaries = [run.summary for run in comparison.shown_runs if "global_batch" in run.summary]
+    sizes = sorted({(one["global_batch"], one.get("batch_unit", "")) for one in summaries})
+    batches = f"global batch {_list_values(f'{size:,} {unit}'.strip() for size, unit in sizes)}" if sizes else ""
     data = [_list_values(map(_describe_data, settings)), divided, batches, _count(steps, "step"), _count(seeds, "seed")]
     return {
         "Model": _describe_models(settings),
@@ -161,6 +163,9 @@ def _describe_network(comparison: Comparison) -> str:
     parts = [_list_values(PurePath(str(one.get("topology", ""))).name for one in networks)]
     if rates := comparison.timings.common or sorted(filter(None, (run.bandwidth for run in comparison.shown_runs))):
         parts.append(" to ".join(dict.fromkeys(map(rate_label, (rates[0], rates[-1])))))
+    uploads = (rate for one in networks for rate in (one.get("upload"), *(one.get("uploads") or ())))
+    if upload := _list_values(format_setting("network.bandwidth", rate) for rate in uploads):
+        parts.append(f"upload {upload}")
     parts.append(_describe_latency(comparison))
     if inner := _list_values(format_setting("network.bandwidth", one.get("island_bandwidth")) for one in networks):
         parts.append(f"{inner} within sites")
@@ -181,10 +186,10 @@ def _describe_overlap(comparison: Comparison) -> str:
 def summarize_assumptions(comparison: Comparison) -> str:
     """Return the overlap and the latency in a few words, for figures that are read without the report."""
     if comparison.timing_differences:
-        return "runs are not timed alike"
+        return summarize_differences(comparison.differences)
     overlap = _describe_overlap(comparison)
     parts = ["no overlap" if overlap == "none" else f"overlap {overlap}", _describe_latency(comparison)]
-    return ", ".join(filter(None, parts))
+    return "; ".join(filter(None, [", ".join(filter(None, parts)), summarize_differences(comparison.differences)]))
 
 
 def _describe_ranks(settings: list[dict[str, Any]]) -> str:

@@ -185,6 +185,6 @@ def _step_breakdown(run: Run, comparison: Comparison) -> dict[str, Any]:
             rows.append([*("(other)" for _ in LEDGER_KEYS), round(math.fsum(row[-1] for row in rest), 1)])
     bandwidth = rate_label(run.bandwidth) if run.bandwidth else "the configured link rates"
     if comparison.alignment:  # no trace is simulated in memory
-        bandwidth += ", with the run's own model of GPU time"
+        bandwidth += ", with the run's own timing settings"
     trace = summarize_trace(run.timed_path / "trace.json", skip_first=run.launched)
     return {"ledger": rows, "bandwidth": bandwidth, **trace}

@@ -55,7 +55,7 @@ class Conclusion(NamedTuple):
 
 def build_conclusion(comparison: Comparison) -> Conclusion:
     """Return what is fastest in each range of bandwidth or, without ranges, the best time, final loss and bytes."""
-    statements = [*filter(None, [comparison.timing_differences, comparison.alignment])]
+    statements = comparison.condition_notes
     robustness = describe_alternatives(comparison)
     if comparison.mixes_revisions:
         statements.append("These runs mix numerics revisions, so this comparison is unreliable.")
@@ -68,14 +68,15 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
         return Conclusion(statements, [], robustness, [])
     if ranges := comparison.ranges:
         link = "the link between sites" if comparison.one_site else "the slow links"
-        statements.append(f"Fastest to {comparison.target.goal}, by bandwidth of {link}:")
+        rate = "download rate" if comparison.fixed_upload else "bandwidth"
+        statements.append(f"Fastest to {comparison.target.goal}, by {rate} of {link}:")
     else:
         times = _describe_times(comparison)
         alone = describe_one_site(comparison)
         statements += [f"{alone}.", f"Across sites: {times}."] if alone else [f"{times}."]
         statements.append(f"{_describe_losses(comparison)}; {_describe_bytes(comparison)}.")
     notes = [*_explain_one_site(comparison, ranges), *describe_imprecision(ranges), *_describe_misses(comparison)]
-    rows = [(fastest, name_winner(comparison, fastest), _qualify_lead(fastest)) for fastest in ranges]
+    rows = [(fastest, name_winner(comparison, fastest), _qualify_lead(comparison, fastest)) for fastest in ranges]
     return Conclusion(statements, rows, robustness, [*notes, *_explain_shared_target(comparison)])
 
 
@@ -98,8 +99,10 @@ def _explain_shared_target(comparison: Comparison) -> list[str]:
     return [f"This is the lowest loss that the methods share. {who} {verb} the baseline's final loss ({option})."]
 
 
-def _qualify_lead(fastest: FastestRange) -> str:
+def _qualify_lead(comparison: Comparison, fastest: FastestRange) -> str:
     remarks = ["tied"] if len(fastest.labels) > 1 else []
+    if margin := comparison.measure_margin(fastest):
+        remarks.append(margin.describe())
     if fastest.rivals:
         remarks.append(f"{join_labels(fastest.rivals, 'or', 3)} may be as fast")
     elif fastest.undecided:

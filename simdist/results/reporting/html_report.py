@@ -18,8 +18,8 @@ from simdist.errors import InputError, format_command
 from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
-from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.labels import find_differing_settings, join_labels
+from simdist.results.compare.margins import export_margin
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import winners_hold
@@ -54,6 +54,7 @@ from simdist.results.summary_tables.comparison import (
     tuning_table,
     winners_table,
 )
+from simdist.results.summary_tables.conditions import build_condition_table
 from simdist.results.summary_tables.partition import partition_table
 from simdist.results.summary_tables.runs import run_table
 from simdist.results.summary_tables.utilization import UtilizationTable
@@ -176,6 +177,7 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
     candidates += [*time_tables(comparison), step_time_table(comparison), setting_table(comparison)]
     candidates = [mark_near_misses(table, comparison) for table in candidates]
     candidates.insert(1, build_fastest_table(comparison))
+    candidates.insert(0, build_condition_table(comparison))
     candidates.append(build_bottleneck_table(comparison))
     candidates += [*map(tuning_table, comparison.tunings), *(used.tables() if used else []), run_table(comparison)]
     candidates.append(partition_table(comparison))
@@ -201,7 +203,8 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
-        "fastest": [*map(_export_range, comparison.ranges)],
+        "unequal_conditions": [difference.to_dict() for difference in comparison.differences],
+        "fastest": _export_ranges(comparison),
         "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
         "bottleneck": {
             label: {name: limit.to_dict() for name, limit in by_network.items()}
@@ -219,9 +222,17 @@ def build_report_data(comparison: Comparison, used: UtilizationTable | None = No
     }
 
 
-def _export_range(fastest: FastestRange) -> dict[str, Any]:
-    bounds = [fastest.start.low, fastest.start.high] if fastest.start else None
-    return {"from": fastest.low, "to": fastest.high, "methods": [*fastest.labels], "from_bounds": bounds}
+def _export_ranges(comparison: Comparison) -> list[dict[str, Any]]:
+    return [
+        {
+            "from": fastest.low,
+            "to": fastest.high,
+            "methods": [*fastest.labels],
+            "from_bounds": [fastest.start.low, fastest.start.high] if fastest.start else None,
+            **export_margin(comparison.measure_margin(fastest)),
+        }
+        for fastest in comparison.ranges
+    ]
 
 
 def _export_alternative(comparison: Comparison, alternative: Alternative) -> dict[str, Any]:
@@ -230,7 +241,7 @@ def _export_alternative(comparison: Comparison, alternative: Alternative) -> dic
         "name": alternative.name,
         "settings": dict(alternative.changes),
         "winners_hold": other and winners_hold(comparison, other),
-        "fastest": other and [*map(_export_range, other.ranges)],
+        "fastest": other and _export_ranges(other),
     }
 
 

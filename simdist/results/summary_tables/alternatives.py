@@ -6,6 +6,7 @@ from simdist.results.compare.assumptions import format_changes
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.fastest_ranges import FastestRange
 from simdist.results.compare.labels import rate_label
+from simdist.results.compare.margins import Margin, format_factor
 from simdist.results.compare.winners import list_winners, name_winner, winners_hold
 from simdist.results.summary_tables.base import Cell, Table
 
@@ -22,12 +23,20 @@ def build_fastest_table(comparison: Comparison) -> Table:
     for name, settings, case in cases:
         held = "yes" if winners_hold(comparison, case) else "no"
         for fastest in list_winners(case):
-            rows.append([name, *_format_limits(fastest), name_winner(case, fastest), held, settings])
+            margin = _format_margin(case.measure_margin(fastest))
+            rows.append([name, *_format_limits(fastest), name_winner(case, fastest), held, settings, *margin])
     goal = "" if comparison.lacks_losses else comparison.target.goal
     title = f"Fastest to {goal} under each assumption" if goal else "Shortest step under each assumption"
-    header = ["assumption", "from", "to", "fastest", "same winners", "settings"]
+    header = ["assumption", "from", "to", "fastest", "same winners", "settings", "lead", "challenger", "fewer bytes"]
     note = "Compute time is that of the forward and backward passes. --retime with the settings gives a whole report."
     return Table("assumptions", title, header, rows, note if comparison.alternatives else "", target=goal)
+
+
+def _format_margin(margin: Margin | None) -> list[Cell]:
+    if margin is None:
+        return [Cell("–")] * 3
+    saving = Cell("–") if margin.byte_factor is None else Cell(format_factor(margin.byte_factor), margin.byte_factor)
+    return [Cell(format_factor(margin.lead), margin.lead), Cell(margin.challenger or "–"), saving]
 
 
 def _format_limits(fastest: FastestRange) -> list[Cell]:

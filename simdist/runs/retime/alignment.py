@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from simdist.results.compare.labels import join_labels
 from simdist.results.compare.timings import key_without_bandwidth, list_bandwidths
 from simdist.results.io.run_reader import Run
 from simdist.runs.retime.inputs import read_timing_config
+from simdist.runs.retime.link_alignment import align_link_use
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.runs.sweep.grid import expand_grid, use_existing_folder_names
 from simdist.scenario.link_rates import depends_on_bandwidth
@@ -40,17 +41,23 @@ def compare_alike(
     by: Sequence[str] | None,
     requested: Sequence[Path],
     simulator: RunSimulator,
+    given: Collection[str] = (),
 ) -> Comparison:
-    """Compare runs under the requested or stored timing settings, with one model of GPU time and equal bandwidths.
+    """Compare runs under the requested or stored timing settings, and make equal the conditions that retiming can.
+
+    These are the model of GPU time, the overlap, the connections on the slow links and the bandwidths.
 
     Args:
         requested: see :func:`simdist.results.compare.assumptions.select_retimings`.
+        given: the dotted keys that the user has named. Their values stay, like those of stored retimings.
     """
     # A request for other settings alone keeps the bandwidths that the report would have had.
     is_one_point = 0 < len(requested) == len({folder.parent for folder in requested})
     kept = _list_rates(select_retimings(runs)) if is_one_point else []
     selected = _retime_unfinished(runs, select_retimings(runs, requested), simulator)
-    runs, alignment = align_gpu_times(selected, simulator)
+    chosen = {*given, *(key for run in selected for key in run.changes)}
+    runs, gpu_sentence = align_gpu_times(selected, simulator)
+    runs, sentences, link_use = align_link_use(runs, simulator, chosen)
     rates = [*kept, *_list_rates(runs)]
     own = {run.bandwidth for run in runs}
     # Bandwidths that the user chose on another network must not be outnumbered by added ones.
@@ -64,7 +71,7 @@ def compare_alike(
         shown = {part.path for run in comparison.shown_runs for part in run.budgets or [run]}
         runs = [_add_bandwidths(run, rates, simulator) if run.path in shown else run for run in runs]
         comparison = compare_runs(runs, target, by)
-    return replace(comparison, alignment=alignment)
+    return replace(comparison, alignment=" ".join([gpu_sentence, *sentences]).strip(), link_use=link_use)
 
 
 def _retime_unfinished(stored: Sequence[Run], selected: Sequence[Run], simulator: RunSimulator) -> list[Run]:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from simdist.errors import InputError
+from simdist.network.bottleneck_links import measure_longest_latency
 from simdist.results.compare.assumptions import find_subjects
 from simdist.results.compare.comparison import Alternative, Comparison
 from simdist.results.compare.labels import quote_label
+from simdist.results.compare.link_use import LinkUse, may_share_connections
 from simdist.results.compare.missed_targets import find_near_misses
 from simdist.results.compare.timings import Timings
 from simdist.results.io.run_reader import Run, StepColumns
 from simdist.runs.retime.crossovers import refine_crossovers
+from simdist.runs.retime.link_alignment import Changes, match_connections
 from simdist.runs.retime.run_simulator import RunSimulator
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
@@ -46,10 +49,13 @@ class _Variation(NamedTuple):
         return {} if value is None else {self.key: value}
 
 
-def list_alternatives(comparison: Comparison) -> list[Alternative]:
+def list_alternatives(comparison: Comparison, given: Collection[str] = ()) -> list[Alternative]:
     """Return the comparison with and without overlap, at both ends of the compute range and at a long latency.
 
     An assumption is left out if the runs already have it, or if it is what they compare.
+
+    Args:
+        given: the dotted keys that the user has named for this report.
     """
     if not comparison.lacks_losses:  # a method that is far from the target has no time under any assumption
         timed = {*comparison.reaching, *find_near_misses(comparison)}
@@ -64,12 +70,13 @@ def list_alternatives(comparison: Comparison) -> list[Alternative]:
         except InputError as error:
             return [Alternative("under other assumptions", {}, None, _explain(quote_label(method.label), error))]
     subjects = find_subjects(comparison.shown_runs)
+    shares_connections = may_share_connections({*given, *subjects})
     alternatives = []
     for variation in _list_variations([*settings.values()], simulator.sends_updates):
         try:
             changes = {run: variation.build_changes(settings[run], run.launched) for run in comparison.shown_runs}
             if variation.key not in subjects and any(changes.values()):
-                alternatives.append(_apply(variation, changes, comparison, simulator))
+                alternatives.append(_apply(variation, changes, comparison, simulator, shares_connections))
         except InputError as error:
             alternatives.append(Alternative(variation.name, {}, None, _explain("the runs", error)))
     return alternatives
@@ -109,24 +116,23 @@ def _scale_passes(factor: float, settings: Conditions, launched: bool) -> float 
 def _lengthen_latency(settings: Conditions, launched: bool) -> str | None:
     """Return the ``network.latency`` at which the longest route takes :data:`LONG_LATENCY`, to two digits."""
     own = settings.network.latency
-    current = _measure_latency(settings)
+    current = measure_longest_latency(settings.network, settings.workers)
+    longer = override(settings, {"network.latency": own + LONG_LATENCY}).network
     # Topologies differ in the number of main links on a route.
-    links = (_measure_latency(override(settings, {"network.latency": own + LONG_LATENCY})) - current) / LONG_LATENCY
+    links = (measure_longest_latency(longer, settings.workers) - current) / LONG_LATENCY
     if current >= _LONG_ALREADY or links < 1e-6:
         return None
     return format_time(float(f"{own + (LONG_LATENCY - current) / links:.2g}"))
 
 
-def _measure_latency(settings: Conditions) -> float:
-    """Return the one-way latency of the longest route from the first worker, in seconds."""
-    network = settings.network.network(settings.workers)
-    return max(network.route(0, worker).latency for worker in range(settings.workers))
-
-
 def _apply(
-    variation: _Variation, changes: Mapping[Run, Mapping[str, Any]], comparison: Comparison, simulator: RunSimulator
+    variation: _Variation, changes: Changes, comparison: Comparison, simulator: RunSimulator, shares_connections: bool
 ) -> Alternative:
-    """Return the comparison with each run's ``changes``."""
+    """Return the comparison with each run's ``changes``, and with equal connections if these make that matter."""
+    first, *others = filter(None, changes.values())
+    stated = first if all(other == first for other in others) else {}
+    shared = match_connections(changes, simulator) if shares_connections else {}
+    changes = {run: {**one, **shared.get(run, {})} for run, one in changes.items()}
     common = comparison.timings.common
     steps: dict[Run, dict[float, StepColumns]] = {}
     own: dict[Run, StepColumns] = {}
@@ -140,7 +146,6 @@ def _apply(
         if (times := alone.get(method.label)) and times.estimate:
             settings = override(times.settings, variation.build_changes(times.settings, method.runs[0].launched))
             alone[method.label] = times._replace(seconds=times.estimate(settings))
-    varied = replace(comparison, timings=Timings(steps, common, own), alone=alone)
-    first, *others = filter(None, changes.values())
-    is_uniform = all(other == first for other in others)
-    return Alternative(variation.name, first if is_uniform else {}, refine_crossovers(varied, simulator, changes))
+    link_use = {run.path: LinkUse(simulator.measure_link_use(run, one).overlaps) for run, one in changes.items()}
+    varied = replace(comparison, timings=Timings(steps, common, own), alone=alone, link_use=link_use)
+    return Alternative(variation.name, stated, refine_crossovers(varied, simulator, changes))

@@ -59,9 +59,9 @@ def read_timing_config(run: Path, given: Mapping[str, Iterable[Any]] | None = No
 
 def read_shown_config(run: Run, given: Mapping[str, Iterable[Any]] | None = None) -> Conditions:
     """Return :func:`read_timing_config` of a run that a report may show under other settings than its own."""
-    settings = read_timing_config(run.path, given)
-    if run.retimed_folder is not None:
-        data = upgrade_stored_scenario({**run.saved, **read_yaml(run.retimed_folder / "network.yaml")})
+    settings = read_timing_config(run.recorded_path, given)
+    if run.timed_path != run.recorded_path:
+        data = upgrade_stored_scenario({**run.saved, **read_yaml(run.timed_path / "network.yaml")})
         settings = override(settings, {key: data[key] for key in TIMING_SECTIONS if key in data})
     return override(settings, run.changes)
 

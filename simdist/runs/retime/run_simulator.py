@@ -14,6 +14,7 @@ from simdist.communication.descriptors import CollectiveOp, StepOps
 from simdist.communication.event_log import EventLog
 from simdist.errors import InputError
 from simdist.results.compare.budgets import merge_totals
+from simdist.results.compare.link_use import LinkUse, measure_link_use
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.io.repetition import get_repetition
 from simdist.results.io.run_reader import Retiming, Run, StepColumns
@@ -22,6 +23,7 @@ from simdist.runs.replay.bandwidth_curve import TOLERANCE, BandwidthCurve
 from simdist.runs.replay.repeated_waves import count_waves
 from simdist.runs.retime.event_step_times import EventStepTimes
 from simdist.runs.retime.inputs import read_repeated_steps, read_shown_config, reject_time_overflow
+from simdist.runs.retime.repeated_steps import RepeatedSteps
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.timing.overlap.bucket_stages import crosses_replicas
@@ -57,6 +59,8 @@ class RunSimulator:
         self._estimates = estimates
         self._settings: dict[Run, Conditions] = {}
         self._keys: dict[Run, Hashable] = {}
+        self._steps: dict[Hashable, RepeatedSteps] = {}
+        self._link_use: dict[Hashable, LinkUse] = {}
         self._recordings: dict[Hashable, Callable[[Conditions], _Times]] = {}
         self._times: dict[tuple[Hashable, str], _Times] = {}
 
@@ -114,6 +118,27 @@ class RunSimulator:
         scenario = {**run.scenario, **sections}
         return replace(run, scenario=scenario, steps=steps, retimed=(), changes={**run.changes, **changes})
 
+    def retime(self, run: Run, changes: Mapping[str, Any]) -> Run:
+        """Return the run under overrides of its network or overlap, at each bandwidth that it has."""
+        settings = override(self.read_settings(run), changes)
+        sections = {name: settings.to_dict()[name] for name in {key.partition(".")[0] for key in changes}}
+        return self.add_bandwidths(self.apply_changes(run, changes, sections), [*list_bandwidths(run)])
+
+    def measure_link_use(self, run: Run, changes: Mapping[str, Any] = {}) -> LinkUse:
+        """Return how a run uses the slow links under overrides. Nothing is known of one that cannot be retimed."""
+        if run.launched:  # its script decides, and its process groups are no mesh axes
+            return LinkUse()
+        try:
+            recording = self._read_steps(run)
+            settings = override(self.read_settings(run), changes)
+        except InputError:
+            return LinkUse()
+        key = (recording, repr(settings.overlap), settings.network.parallel_connections)
+        if key not in self._link_use:
+            steps = self._steps[recording].recording.busiest_ops
+            self._link_use[key] = measure_link_use(steps, settings.overlap, settings.network)
+        return self._link_use[key]
+
     def add_bandwidths(self, run: Run, rates: Sequence[float]) -> Run:
         """Return the run with a retiming at each of ``rates``."""
         added = []
@@ -136,9 +161,15 @@ class RunSimulator:
 
     def load_recording(self, run: Run) -> Hashable:
         """Load a run's recording, and return a key that is equal for equal recordings."""
+        key = self._read_steps(run)
+        if key not in self._recordings:
+            self._recordings[key] = self._open_recording(run, self._steps[key])
+        return key
+
+    def _read_steps(self, run: Run) -> Hashable:
         if run in self._keys:
             return self._keys[run]
-        file = run.path / "program.json"
+        file = run.recorded_path / "program.json"
         if not file.is_file():
             raise InputError("it has no recording of its steps" if run.finished else "it did not finish")
         if run.summary.get("mesh_changes"):
@@ -146,13 +177,13 @@ class RunSimulator:
         settings = self.read_settings(run)
         digest = hashlib.sha256(file.read_bytes()).digest()
         key = (digest, settings.mesh.shape, get_repetition(run.summary), run.summary.get("steps"))
-        if key not in self._recordings:
-            self._recordings[key] = self._open_recording(run, settings)
+        if key not in self._steps:
+            self._steps[key] = read_repeated_steps(run.recorded_path, settings, run.summary)
         self._keys[run] = key
         return key
 
-    def _open_recording(self, run: Run, settings: Conditions) -> Callable[[Conditions], _Times]:
-        steps = read_repeated_steps(run.path, settings, run.summary)
+    def _open_recording(self, run: Run, steps: RepeatedSteps) -> Callable[[Conditions], _Times]:
+        settings = self.read_settings(run)
         self.sends_updates |= _sends_updates(steps.recording.busiest_ops)
         log = steps.recording.stored
         if not isinstance(log, EventLog):

@@ -53,6 +53,7 @@ class StreamLoads:
         self._latency = np.array([route.latency for route in routes]).reshape(shape)
         windows = np.fromiter(chain.from_iterable(route.window for route in routes), dtype=np.float64)
         self._pace, self._ahead = windows[0::2].reshape(shape), windows[1::2].reshape(shape)
+        self._parallel = network.parallel_connections
         # Count only the (group, link) pairs that occur; a full table would grow with the square of the workers.
         route_of_hop = np.repeat(np.arange(len(routes)), [len(route.links) for route in routes])
         hop_group, hop_pair = np.unravel_index(route_of_hop, shape)
@@ -122,7 +123,7 @@ class StreamLoads:
     def _window_limited_seconds(self, stream: Stream, group: int) -> float:
         """Return a process group's minimum transfer time, given the limit on bytes in flight per connection."""
         ahead = self._ahead[group]
-        pace = np.maximum(self._pace[group], 2 * ahead / stream.window) / stream.connections
+        pace = np.maximum(self._pace[group], 2 * ahead / (stream.window * self._parallel)) / stream.connections
         return float((pace * stream.size - ahead).max())
 
 

@@ -1,0 +1,148 @@
+"""A ranking gives every row the same conditions, or its first lines name the difference and what reverses it."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+
+import pytest
+
+from simdist.commands import plan_compare
+from simdist.machine import forked_call
+from simdist.optimizers import Muon
+from simdist.planner import candidates, ranking
+from simdist.planner.core import plan
+from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
+from simdist.results.figures import style
+from simdist.runs.sites import SiteLayout
+
+SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 256}
+CONNECTIONS = "network.parallel_connections"
+
+
+@pytest.fixture
+def select(monkeypatch):
+    """Return a function that limits the candidates to AdamW, its large batch and the given ones."""
+    monkeypatch.setattr(forked_call, "start_forked", lambda function, niceness: function)
+    monkeypatch.setattr(ranking, "_find_target_setting", lambda *_: None)
+    monkeypatch.setattr(candidates, "MAX_ACCUMULATE", 8)
+
+    def select(*labels):
+        def list_candidates(*arguments):
+            listed = candidates.list_candidates(*arguments)
+            return [one for one in listed if one.label in ("AdamW", *labels) or one.is_large_batch]
+
+        monkeypatch.setattr(ranking, "list_candidates", list_candidates)
+
+    return select
+
+
+def build(link, sites=2, gpus=1, **settings):
+    (scenario,) = build_plan_scenarios("gpt2-124m", SMALL | settings, {}, SiteLayout(sites, gpus, link)).values()
+    return scenario
+
+
+def index_rows(ranked):
+    return {row.candidate.label: row for row in ranked.methods}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("seed", range(6))
+def test_sites_give_at_most_as_many_times_the_throughput_of_one(select, seed):
+    draw = random.Random(seed)
+    sites = draw.choice([2, 3, 4])
+    select(draw.choice(["DiLoCo", "PowerSGD", "Muon"]))
+    link = f"{draw.choice([100, 1000])}Gbit/s,{draw.choice([1, 50])}us"
+    ranked = ranking.rank_methods(build(link, sites, draw.choice([1, 2]), **{"workload.batch": draw.choice([1, 4])}))
+    *equal, large = ranked.methods
+    assert {row.plan.global_batch for row in equal} == {ranked.baseline.global_batch}
+    assert large.plan.global_batch == 8 * ranked.baseline.global_batch
+    assert large not in ranked.tied
+    # Memory is ample, and no update is sharded across the sites.
+    assert max(row.break_even_token_factor for row in ranked.methods) <= sites * 1.02
+    at_large = ranking.rank_methods(vary_scenario(ranked.scenario, {"accumulate": 8}))
+    assert large.break_even_token_factor == pytest.approx(index_rows(at_large)["AdamW"].break_even_token_factor)
+
+
+def test_an_outer_step_gets_the_connections_of_the_buckets_unless_the_window_is_given(select):
+    select("DiLoCo")
+    scenario = build("100Gbit/s,50ms", **{"network.window": "64KiB"})
+
+    def measure_rates(ranked):
+        rows = index_rows(ranked)
+        return [rows[one].plan.bottleneck_bytes_per_step / rows[one].plan.step_seconds for one in ("AdamW", "DiLoCo")]
+
+    equal = ranking.rank_methods(scenario)
+    buckets, outer = measure_rates(equal)
+    assert (outer, equal.differences) == (pytest.approx(buckets, rel=0.1), ())
+    row = index_rows(equal)["DiLoCo"]
+    assert CONNECTIONS in row.settings.keys() - row.layout.keys()
+    assert plan(vary_scenario(scenario, row.settings)).step_seconds == pytest.approx(row.plan.step_seconds)
+    kept = ranking.rank_methods(scenario, given=["network.window"])
+    buckets, outer = measure_rates(kept)
+    assert buckets > 2 * outer
+    assert [difference.condition.name for difference in kept.differences] == ["connections"]
+
+
+def test_connections_that_matter_only_on_other_links_are_in_the_curves_alone(select):
+    select("DiLoCo")
+    slow, fast = (
+        index_rows(ranking.rank_methods(build(f"{rate},30ms")))["DiLoCo"] for rate in ("100Mbit/s", "10Gbit/s")
+    )
+    assert (CONNECTIONS in slow.settings, CONNECTIONS in fast.settings) == (False, True)
+    assert slow.curve[1e10] == pytest.approx(fast.plan.utilisation, rel=0.01)
+
+
+def test_a_policy_that_holds_back_one_method_is_named_in_every_output(select, monkeypatch, tmp_path, capsys):
+    select("Orth-Dion")
+    labels = []
+    monkeypatch.setattr(style, "save_figure", lambda figure, path: labels.append(figure.axes[0].get_xlabel()) or [path])
+    monkeypatch.setattr(
+        plan_compare, "start_latency_curves", lambda rows: [lambda: {0.1: [], 1: [], 10: []}] * len(rows)
+    )
+    scenario = build("10Gbit/s,up=1Gbit/s,1us", **{"overlap.policy": "fsdp", "workload.batch": 64})
+    result = plan_compare.compare_command({"model": scenario}, None, None, tmp_path, None)
+    [difference] = result["unequal_conditions"]
+    assert difference["values"]["overlap"].keys() == {"AdamW", "Orth-Dion"}
+    text = capsys.readouterr().out
+    page = (tmp_path / "ranking.html").read_text()
+    assert difference["remedy"] in text.partition("AdamW across sites")[0]
+    assert "after the backward pass for Orth-Dion" in page.partition('id="sliders"')[0]
+    assert "overlap" in labels[0]
+    # The upload is the slower direction.
+    assert "upload rate" in labels[0]
+    assert "at an upload rate of" in text
+    data = json.loads(re.search(r'id="data">(.*?)</script>', page)[1])
+    assert data["bandwidths"][4] == "10Gbit/s down, 1Gbit/s up"
+    assert [row["competes"] for row in data["methods"]] == [True, True, True, False]
+    days = [1 / row["global_batch"] * row["step_seconds"] for row in result["methods"]]
+    assert (result["runner_up"], result["lead"]) == ("Orth-Dion", pytest.approx(days[1] / days[0]))
+
+
+@pytest.mark.parametrize(("link", "changes"), [("20Gbit/s,0.1ms", ["batch", "interval"]), ("10kbit/s,0.1ms", [])])
+def test_a_reversal_is_what_a_ranking_with_its_settings_gives(select, link, changes):
+    select()
+    settings = {"workload.batch": 32, "schedule": {"name": "diloco", "every": 2}}
+    ranked = ranking.rank_methods(build(link, **settings))
+    assert ranked.tied == (ranked.one_site,)
+    assert [reversal.change for reversal in ranked.reversals] == changes
+    for reversal in ranked.reversals:
+        changed = ranking.rank_methods(vary_scenario(ranked.scenario, reversal.settings))
+        winner = changed.methods[0]
+        assert (winner.candidate.label, winner.plan.global_batch) == (reversal.method, reversal.global_batch)
+        assert winner.break_even_token_factor == pytest.approx(reversal.speedup, rel=0.01)
+
+
+class Variant(Muon):
+    name: str = "variant"
+
+    async def update(self, *arguments):
+        return await super().update(*arguments)
+
+
+def test_a_subclass_ties_with_the_row_of_its_method(select):
+    select("Muon")
+    rows = index_rows(ranking.rank_methods(vary_scenario(build("1Gbit/s,1ms"), {"optimizer": Variant(lr=0.02)})))
+    assert rows["As configured"].plan.step_seconds == pytest.approx(rows["Muon"].plan.step_seconds)
+    assert rows["As configured"].settings["optimizer.form"] == "gather"
