@@ -88,4 +88,5 @@ def _has_user_code(cls: type[Settings]) -> bool:
         for base in cls.__mro__
         if base not in (*Settings.__mro__, ABC) and not is_built_in(base)
         for name, member in vars(base).items()
+        if not any(vars(parent).get(name) is member for parent in base.__mro__[1:])  # only declared again
     )
