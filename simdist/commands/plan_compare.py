@@ -128,7 +128,7 @@ def compare_command(
         result |= export_margin(margin)
         figure = _save_ranking(ranking, result, folder)
         page = folder / "ranking.html"
-        headline = [*_describe_winner(ranking, tokens, site_names), *describe_conditions(ranking), *baseline]
+        headline = [*_describe_winner(ranking, tokens, site_names), *describe_conditions(ranking, tokens), *baseline]
         rows = [(_name_row(one, ranking), one, wait()) for one, wait in zip(fitting, waits, strict=True)]
         write_ranking_page(ranking, rows, page, tokens, headline, notes)
         if study is not None:
@@ -154,7 +154,7 @@ def _report_progress(quick: QuickAnswer | None, label: str, plan: RunEstimate) -
 
 
 def _print_headline(ranking: Ranking, tokens: float | None, names: Sequence[str]) -> None:
-    print(*_describe_winner(ranking, tokens, names), *describe_conditions(ranking), sep="\n", flush=True)
+    print(*_describe_winner(ranking, tokens, names), *describe_conditions(ranking, tokens), sep="\n", flush=True)
 
 
 def _list_details(ranking: Ranking, crossover: Crossover | None) -> list[str]:

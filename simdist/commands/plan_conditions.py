@@ -4,20 +4,33 @@ from __future__ import annotations
 
 from simdist.commands.plan_summary import format_options
 from simdist.planner.ranking import ONE_SITE, Ranking
-from simdist.results.compare.labels import join_labels, quote_label
+from simdist.results.compare.labels import join_words, quote_label
 from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.margins import Margin
+from simdist.units import format_days
 
 
-def describe_conditions(ranking: Ranking) -> list[str]:
-    """Return the lines on the conditions that differ between the rows, and on those that were made equal."""
-    lines = [difference.describe("--set") for difference in ranking.differences]
+def describe_conditions(ranking: Ranking, tokens: float | None) -> list[str]:
+    """Return the lines on a start-up that costs the winner its lead, and on conditions that are or were not equal."""
+    lines = [*_describe_startup(ranking, tokens), *(difference.describe("--set") for difference in ranking.differences)]
     if any(CONNECTIONS_KEY in method.settings for method in ranking.rivals):
         lines.append(
             f"For equal connections, every row has as many TCP windows as AdamW's buckets ({CONNECTIONS_KEY}); "
             f"--set {CONNECTIONS_KEY}=1 prevents that."
         )
     return lines
+
+
+def _describe_startup(ranking: Ranking, tokens: float | None) -> list[str]:
+    """Rows are ordered by their steady steps, so say if another row finishes the budget sooner."""
+    winner = ranking.tied[0]
+    if tokens is None or winner.plan.startup is None or not ranking.rivals:
+        return []
+    first = min(ranking.rivals, key=lambda method: method.plan.count_days(tokens))
+    if first is winner:
+        return []
+    times = [format_days(method.plan.count_days(tokens)) for method in (first, winner)]
+    return [f"Its start-up reverses this: {_name(first.candidate.label)} takes {times[0]}, against {times[1]}."]
 
 
 def describe_margin(ranking: Ranking, margin: Margin | None) -> list[str]:
@@ -29,8 +42,7 @@ def describe_margin(ranking: Ranking, margin: Margin | None) -> list[str]:
 
 def describe_reversals(ranking: Ranking) -> list[str]:
     """Return a line for a larger batch and for longer intervals, if another method wins with them."""
-    winners = join_labels((method.candidate.label for method in ranking.tied), limit=2)
-    winners = _name(ranking.tied[0].candidate.label) if len(ranking.tied) == 1 else winners
+    winners = join_words([_name(method.candidate.label) for method in ranking.tied], limit=3)
     lines = []
     for reversal in ranking.reversals:
         options = format_options(reversal.settings)

@@ -58,19 +58,30 @@ _ORTH_DION = {"optimizer": {"name": "orth_dion", "lr": 0.02, "rank_fraction": 1 
 _MATRIX_STUDY = {"optimizer.scale": "spectral", "optimizer.auxiliary.lr": 0.04}
 _MUON_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.08}
 _ORTH_DION_STUDY = {**_MATRIX_STUDY, "optimizer.lr": 0.12, "optimizer.beta": 0.5, "optimizer.error_feedback": "code"}
-# The best recipe of docs/findings/recipes.md.
+# The best recipes of Orth-Dion and of Muon in docs/findings/recipes.md.
 _INT4 = "int4(bucket=64)"
 _FOUR_BIT_TABLE = {"name": "error_feedback", "codec": _INT4}
+_FOUR_BIT_TABLES = {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}
 _FOUR_BIT_ORTH_DION = Candidate(
     "Orth-Dion, 4-bit",
     {
         "optimizer": {**_ORTH_DION["optimizer"], "form": "momentum", "factor_codec": _INT4, "auxiliary": {"lr": 0.005}},
-        "compression.replicas": {"groups": {"embedding": _FOUR_BIT_TABLE, "head": _FOUR_BIT_TABLE}},
+        "compression.replicas": {"groups": _FOUR_BIT_TABLES},
     },
     "optimizer.rank_fraction",
     _RANK_FRACTIONS,
     # The scaled study trains another model for fewer steps, which needs higher rates.
     study={"optimizer.auxiliary.lr": 0.04, "optimizer.lr": 0.12},
+)
+_ONE_BIT_MUON = Candidate(
+    "Muon, 1-bit",
+    {
+        "optimizer": {**_MUON["optimizer"], "mu": 0.9, "scale": "spectral", "auxiliary": {"lr": 0.01}},
+        "compression.replicas": {"groups": {"matrix": {"name": "error_feedback", "codec": "sign"}, **_FOUR_BIT_TABLES}},
+    },
+    "accumulate",
+    study=_MUON_STUDY,
+    unsharded=_REPEATED,
 )
 # The winner of docs/findings/intervals.md.
 _TUNED_MULOCO = {
@@ -123,6 +134,7 @@ CANDIDATES = (
     _FOUR_BIT_ORTH_DION,
     # A study tunes the row "MuLoCo" for its own model.
     Candidate("MuLoCo, tuned", _TUNED_MULOCO, "schedule.every", study=None),
+    _ONE_BIT_MUON,
 )
 #: Label of the method in the user's own settings, if it is not one of the candidates.
 OWN_METHOD = "As configured"
@@ -155,7 +167,7 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
     mesh = scenario.mesh
     for candidate in CANDIDATES:
         if mesh.replicas > 1 or not candidate.across_replicas:
-            yield _adapt_tables(candidate, scenario) if candidate is _FOUR_BIT_ORTH_DION else candidate
+            yield _adapt_tables(candidate, scenario)
     accumulate = min(LARGE_BATCH * scenario.accumulate // global_batch, MAX_ACCUMULATE) if global_batch else 0
     if any(group.batch_share < 1 for group in scenario.compute.groups):
         accumulate -= accumulate % scenario.accumulate  # a slower GPU's share must be a whole number of examples
@@ -170,16 +182,25 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
 
 
-def build_own_candidate(given: Collection[str]) -> Candidate:
-    """Return the user's method, which may repeat its work as Muon does, unless the keys ``given`` fix its form."""
-    return Candidate(OWN_METHOD, {}, None, study=None, unsharded={} if _REPEATED.keys() & given else _REPEATED)
+def build_own_candidate(scenario: Scenario, given: Collection[str]) -> Candidate:
+    """Return the scenario's own method, with the planning defaults and the forms that a built-in row gets.
+
+    Args:
+        given: the dotted keys that the user has set, which stay as they are.
+    """
+    optimizer = scenario.optimizer
+    chosen = {"lr", *optimizer.model_dump(exclude_defaults=True)}
+    chosen |= {key.removeprefix("optimizer.") for key in given if key.startswith("optimizer.")}
+    defaults = {f"optimizer.{key}": value for key, value in optimizer.to_plan(chosen).items() if key not in chosen}
+    return Candidate(OWN_METHOD, defaults, None, study=None, unsharded={} if "form" in chosen else _REPEATED)
 
 
 def _adapt_tables(candidate: Candidate, scenario: Scenario) -> Candidate:
-    """Return the recipe with only the embedding's touched rows, if the model is known to have a separate head."""
-    if getattr(scenario.workload, "tied", True):
+    """Return a recipe with only the embedding's touched rows, if the model is known to have a separate head."""
+    groups = candidate.settings.get("compression.replicas", {}).get("groups")
+    if groups is None or getattr(scenario.workload, "tied", True):
         return candidate
-    groups = {"embedding": {"name": "touched_rows", "codec": _INT4}, "head": _FOUR_BIT_TABLE}
+    groups = {**groups, "embedding": {"name": "touched_rows", "codec": _INT4}}
     return replace(candidate, settings={**candidate.settings, "compression.replicas": {"groups": groups}})
 
 

@@ -1,6 +1,6 @@
 """The conditions of a ranking's rows: connections are made equal by planning, and what remains is read from the plans.
 
-Rows share the model, the layout search and their untuned settings by construction, and a plan has no data.
+Rows share the model and their untuned settings by construction, and a plan has no data.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import MemoryFit
 from simdist.planner.retiming import change_network, retime_step
 from simdist.planner.site_selection import Planner
-from simdist.results.compare.conditions import BATCH, Amount, Difference, Rival, find_differences
+from simdist.results.compare.conditions import BATCH, LAYOUT, Amount, Difference, Rival, find_differences
 from simdist.results.compare.link_use import CONNECTIONS_KEY, LinkUse, may_share_connections, measure_link_use
 from simdist.results.summary_tables.base import TIE_TOLERANCE
 from simdist.scenario import Scenario
@@ -59,13 +59,18 @@ class EqualPlanner:
         estimate = plan(shared, self._simulators)
         return estimate, fit._replace(settings={**fit.settings, **changes}, plan=estimate)
 
-    def find_differences(self, plans: Mapping[str, RunEstimate]) -> list[Difference]:
+    def find_differences(self, plans: Mapping[str, RunEstimate], baseline: RunEstimate) -> list[Difference]:
         """Return the conditions that differ between the plans of this search, which are given by label."""
+        shared = baseline.scenario.mesh
         rivals = {}
         for label, estimate in plans.items():
             use = _measure_link_use(estimate)
             facts = (use if self.is_limited else LinkUse(use.overlaps)).list_facts()
             facts[BATCH] = {f"{estimate.counted[1]} per step": Amount(estimate.global_batch)}
+            mesh = estimate.scenario.mesh
+            # Methods on one mesh share a search, but some cannot be planned with the tensor parallelism that it chose.
+            if (mesh.replicas, mesh.stages) == (shared.replicas, shared.stages):
+                facts[LAYOUT] = {"mesh.tensor": min(mesh.tensor, shared.tensor)}
             rivals[label] = Rival({"method": label}, facts)
         return find_differences(rivals)
 

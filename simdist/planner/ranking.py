@@ -139,6 +139,7 @@ class RankedMethod:
             "step_seconds": self.plan.step_seconds,
             "step_seconds_range": list(self.plan.step_range),
             "days": None if tokens is None else self.plan.count_days(tokens),
+            "startup": self.plan.startup and self.plan.startup.to_dict(),
             "workers": self.plan.scenario.workers,
             "global_batch": self.plan.global_batch,
             "break_even_token_factor": self.break_even_token_factor,
@@ -259,7 +260,8 @@ def rank_methods(
 
     def add_method(candidate: Candidate) -> None:
         try:
-            varied = scenario if candidate.label == OWN_METHOD else vary_scenario(base, candidate.settings)
+            is_own = candidate.label == OWN_METHOD
+            varied = override(scenario, candidate.settings) if is_own else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
                 chosen, scenarios[candidate.label], planned = _plan_fastest_form(candidate, varied, planner)
                 add_row(chosen, *planned)
@@ -270,7 +272,7 @@ def rank_methods(
     first, *others = list_candidates(base, plain.global_batch)
     baseline = add_row(first, *planner(base))
     scenarios = {first.label: base}
-    for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(given)):
+    for candidate in (*(one for one in others if not one.is_large_batch), build_own_candidate(scenario, given)):
         # Rows without a key need their own layout search, which is as slow as the analysis of the others.
         if len(rows) == _FIRST_BATCH or (candidate.key is None and rows[-1].candidate.key is not None):
             load_kernel_ahead(_REPLAYS_PER_PLAN)
@@ -299,7 +301,7 @@ def rank_methods(
         subset=subset,
     )
     plans = {row.candidate.label: row.plan for row in ranking.rivals}
-    ranking = replace(ranking, differences=tuple(planner.find_differences(plans)))
+    ranking = replace(ranking, differences=tuple(planner.find_differences(plans, baseline)))
     if on_order is not None:
         on_order(ranking)
 

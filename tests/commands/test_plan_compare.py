@@ -43,7 +43,8 @@ def test_the_ranking_leads_with_the_fastest_method(compared):
     derived = {"AdamW, pipeline", "AdamW, one site", "AdamW, bf16 gradients", LARGE_BATCH, "As configured"}
     assert set(methods) == {one.label for one in CANDIDATES} | derived
     assert methods["As configured"]["schedule"] == "local_sgd"
-    days = [method["days"] for method in methods.values()]
+    *days, _ = (method["days"] for method in methods.values())
+    assert [*methods][-1] == LARGE_BATCH
     assert days == sorted(days)
     tie, leader, *_ = output.splitlines()
     assert tie.startswith(f"Fastest: a tie of {next(iter(methods))}")
@@ -54,7 +55,8 @@ def test_the_ranking_leads_with_the_fastest_method(compared):
         assert method["global_batch"] == 4 * 8192 * (32 if method["method"] == LARGE_BATCH else 1)
         assert method["settings"]["wire.grads"] == "bf16"
         assert method["days"] == pytest.approx(1e9 / method["global_batch"] * method["step_seconds"] / 86400)
-        assert method["break_even_token_factor"] * method["days"] == pytest.approx(methods["AdamW, one site"]["days"])
+        alone = method["break_even_token_factor"] * method["days"] / methods["AdamW, one site"]["days"]
+        assert alone < 0.99 if method["method"] == LARGE_BATCH else alone == pytest.approx(1)
         curve = {point["bandwidth"]: point["utilization"] for point in method["curve"]}
         assert curve[5e9] == pytest.approx(method["compute_utilisation"])
 

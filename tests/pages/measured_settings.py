@@ -25,6 +25,7 @@ FINDINGS = ROOT / "analysis" / "findings"
 GUIDE = "docs/compression.md"
 TORCHRUN = "Run it under torchrun"
 TUNED_MULOCO = "MuLoCo, every 12"
+ONE_BIT_MUON = "Muon, 1-bit EF, 4-bit tables"
 
 
 class Claim(NamedTuple):
@@ -66,8 +67,8 @@ def find_best_recipe():
 
 
 @cache
-def build_best_recipe():
-    label = find_best_recipe()
+def build_best_recipe(label=None):
+    label = label or find_best_recipe()
     study = design.build_study(label, read_tuned_values("recipes", design.build_arms()[label].parent or label))
     return override(study.base, study.methods[label])
 
@@ -165,6 +166,13 @@ CLAIMS = [
         build_best_recipe,
         partial(apply_ranked_candidate, "Orth-Dion, 4-bit"),
         RANKED,
+    ),
+    Claim(
+        "simdist/planner/candidates.py",
+        ONE_BIT_MUON,
+        partial(build_best_recipe, ONE_BIT_MUON),
+        partial(apply_ranked_candidate, "Muon, 1-bit"),
+        RANKED | {"optimizer.form": "a ranking chooses the faster one"},
     ),
     Claim(
         "simdist/planner/candidates.py",

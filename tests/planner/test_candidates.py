@@ -22,6 +22,7 @@ METHODS = {
     "SparseLoCo": ("schedule.every", 50, {}),
     "Orth-Dion, 4-bit": ("optimizer.rank_fraction", 0.25, {"optimizer.form": "momentum"}),
     "MuLoCo, tuned": ("schedule.every", 12, {"schedule.outer.nesterov": True, "schedule.outer.momentum": 0.6}),
+    "Muon, 1-bit": ("accumulate", 1, {"optimizer.name": "muon"}),
 }
 
 

@@ -9,10 +9,12 @@ import re
 import pytest
 
 from simdist.commands import plan_compare
+from simdist.commands.plan_conditions import describe_conditions
 from simdist.machine import forked_call
 from simdist.optimizers import Muon
 from simdist.planner import candidates, ranking
 from simdist.planner.core import plan
+from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.model_scenarios import build_plan_scenarios, vary_scenario
 from simdist.results.figures import style
 from simdist.runs.sites import SiteLayout
@@ -101,7 +103,7 @@ def test_a_policy_that_holds_back_one_method_is_named_in_every_output(select, mo
     monkeypatch.setattr(
         plan_compare, "start_latency_curves", lambda rows: [lambda: {0.1: [], 1: [], 10: []}] * len(rows)
     )
-    scenario = build("10Gbit/s,up=1Gbit/s,1us", **{"overlap.policy": "fsdp", "workload.batch": 64})
+    scenario = build("10Gbit/s,up=1Gbit/s,1us", **{"overlap.policy": "fsdp", "workload.batch": 256})
     result = plan_compare.compare_command({"model": scenario}, None, None, tmp_path, None)
     [difference] = result["unequal_conditions"]
     assert difference["values"]["overlap"].keys() == {"AdamW", "Orth-Dion"}
@@ -120,10 +122,10 @@ def test_a_policy_that_holds_back_one_method_is_named_in_every_output(select, mo
     assert (result["runner_up"], result["lead"]) == ("Orth-Dion", pytest.approx(days[1] / days[0]))
 
 
-@pytest.mark.parametrize(("link", "changes"), [("20Gbit/s,0.1ms", ["batch", "interval"]), ("10kbit/s,0.1ms", [])])
+@pytest.mark.parametrize(("link", "changes"), [("10Gbit/s,0.1ms", ["batch", "interval"]), ("10kbit/s,0.1ms", [])])
 def test_a_reversal_is_what_a_ranking_with_its_settings_gives(select, link, changes):
     select()
-    settings = {"workload.batch": 32, "schedule": {"name": "diloco", "every": 2}}
+    settings = {"workload.batch": 64, "schedule": {"name": "diloco", "every": 2}}
     ranked = ranking.rank_methods(build(link, **settings))
     assert ranked.tied == (ranked.one_site,)
     assert [reversal.change for reversal in ranked.reversals] == changes
@@ -146,3 +148,23 @@ def test_a_subclass_ties_with_the_row_of_its_method(select):
     rows = index_rows(ranking.rank_methods(vary_scenario(build("1Gbit/s,1ms"), {"optimizer": Variant(lr=0.02)})))
     assert rows["As configured"].plan.step_seconds == pytest.approx(rows["Muon"].plan.step_seconds)
     assert rows["As configured"].settings["optimizer.form"] == "gather"
+
+
+def test_a_start_up_that_costs_the_lead_is_named(select):
+    select()
+    compression = {"name": "powersgd", "rank": 1, "start": 1000}
+    ranked = ranking.rank_methods(build("20Gbit/s,1us", **{"workload.batch": 64, "compression.replicas": compression}))
+    winner = ranked.methods[0]
+    assert (winner.candidate.label, winner.to_dict()["startup"]["steps"]) == ("As configured", 1000)
+    short, long = (describe_conditions(ranked, steps * winner.plan.global_batch) for steps in (1e3, 1e9))
+    assert (["one site alone" in line for line in short], long) == ([True], [])
+
+
+def test_a_row_without_the_baselines_tensor_parallelism_is_named():
+    plans = {
+        "split": plan(build("1Gbit/s,1us", gpus=2, **{"mesh.tensor": 2})),
+        "whole": plan(build("1Gbit/s,1us", gpus=2)),
+    }
+    planner = EqualPlanner(None, None, ())
+    assert planner.find_differences(plans, plans["split"])[-1].values == {"mesh.tensor": {"split": "2", "whole": "1"}}
+    assert "layout" not in [one.condition.name for one in planner.find_differences(plans, plans["whole"])]

@@ -58,7 +58,7 @@ CONNECTIONS = Condition(
 LAYOUT = Condition(
     "layout",
     ("mesh", "accumulate", "accumulate_sync", "activation_checkpointing", "workload.batch"),
-    "Give all methods the same, or each its best (simdist plan --best-layout).",
+    "Give all methods the same {key}.",
 )
 TUNING = Condition("tuning", (), "Tune all methods until their best values lie inside the grid, as simdist study does.")
 TIMING = Condition("timing", ("network", "compute", "overlap"), "Align them with {option} {key}=VALUE.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, SendOp, StepOps
 from simdist.network.link_settings import LinkSettings
@@ -128,5 +128,5 @@ def _overlaps_backward(graph: StepGraph) -> bool | None:
     return purposes <= early if purposes else None
 
 
-def _is_backward(op: object) -> bool:
+def _is_backward(op: object) -> TypeGuard[ComputeOp]:
     return isinstance(op, ComputeOp) and op.purpose == "backward"
