@@ -152,10 +152,11 @@ def _write_csv(found: Sequence[Table], folder: Path) -> None:
 
 
 def _print_summary(comparison: Comparison) -> None:
-    print(wrap(state_conclusion(comparison)), end="\n\n")
+    lines = state_conclusion(comparison).splitlines()
+    print(*(wrap(line, "    " * line.startswith(" ")) for line in lines), sep="\n", end="\n\n")
     print(format_headline_table(comparison, get_width()), end="\n\n")
     if bottlenecks := describe_bottlenecks(comparison):
-        print(*map(wrap, bottlenecks), sep="\n", end="\n\n")
+        print(wrap(" ".join(bottlenecks)), end="\n\n")
     facts = [f"{name}: {text}." for name, text in describe_experiment(comparison).items()]
     print(wrap(" ".join([*facts, *define_labels(comparison)])))
     if (table := build_loss_in_time_table(comparison, brief=True)).rows:

@@ -42,7 +42,7 @@ def read_ranges(lines):
 
 def read_text(text):
     target = float(re.search(r"Fastest to validation loss ([\d.]+),", text)[1])
-    return target, *read_ranges(re.findall(r"^  (\S+ \S+ to \S+ \S+) +(.+)$", text, re.MULTILINE))
+    return target, *read_ranges(re.findall(r"^  (\S+ \S+ to \S+ \S+) +(.+?)(?: \(up to .*)?$", text, re.MULTILINE))
 
 
 def read_page(page):
@@ -77,6 +77,7 @@ def find_winner(answer, rate):
 
 
 @pytest.mark.sample(1)
+@pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
 @pytest.mark.parametrize("seed", range(8))
 def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):
     draw = random.Random(seed)
