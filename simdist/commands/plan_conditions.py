@@ -37,7 +37,8 @@ def describe_margin(ranking: Ranking, margin: Margin | None) -> list[str]:
     """Return the line on the winner's lead, and on the bytes that a rival would have to save."""
     if margin is None:
         return []
-    return [f"Lead: {_name(ranking.tied[0].candidate.label)} is {margin.describe(is_range=False)}."]
+    clauses = margin.describe(is_range=False).replace("×", "x")  # as in a plan's other ratios
+    return [f"Lead: {_name(ranking.tied[0].candidate.label)} is {clauses}."]
 
 
 def describe_reversals(ranking: Ranking) -> list[str]:

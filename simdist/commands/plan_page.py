@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from simdist.commands.plan_conditions import describe_reversals
 from simdist.commands.plan_summary import format_options, round_size
 from simdist.planner.latency_curves import TOLERANCE, list_latency_factors
 from simdist.planner.ranking import CURVE_FACTORS, RankedMethod, Ranking
@@ -55,8 +56,9 @@ def write_ranking_page(
         "budget": f"{format_count(budget)} {ranking.baseline.counted[1]}",
     }
     values = {"title": scenario.name, "headline": headline, "notes": notes, "tolerance": TOLERANCE}
-    unequal = [difference.describe("--set") for difference in ranking.differences]
-    write_text_atomically(path, load_template("ranking.html.j2").render(data=data, unequal=unequal, **values))
+    notices = [difference.describe("--set") for difference in ranking.differences]
+    notices += [f"On your link: {line}" for line in describe_reversals(ranking)]
+    write_text_atomically(path, load_template("ranking.html.j2").render(data=data, notices=notices, **values))
 
 
 def _describe_rates(download: float, upload: float | None, factor: float) -> str:

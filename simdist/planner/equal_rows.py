@@ -50,10 +50,11 @@ class EqualPlanner:
         seconds = estimate.step_seconds
         if has_windows(shared.network, shared.workers):
             seconds = retime_step(estimate, shared, self._simulators.get_shared(shared))
-        self.is_limited |= not math.isclose(seconds, estimate.step_seconds, rel_tol=TIE_TOLERANCE)
+        matters = not math.isclose(seconds, estimate.step_seconds, rel_tol=TIE_TOLERANCE)
+        self.is_limited |= matters
         if not self._shares:
             return estimate, fit
-        if math.isclose(seconds, estimate.step_seconds, rel_tol=1e-9):
+        if not matters:
             estimate = replace_lazily(estimate, scenario=shared)
             return estimate, fit._replace(plan=estimate)
         estimate = plan(shared, self._simulators)

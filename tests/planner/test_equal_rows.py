@@ -9,7 +9,8 @@ import re
 import pytest
 
 from simdist.commands import plan_compare
-from simdist.commands.plan_conditions import describe_conditions
+from simdist.commands.plan_conditions import describe_conditions, describe_reversals
+from simdist.commands.plan_summary import format_options
 from simdist.machine import forked_call
 from simdist.optimizers import Muon
 from simdist.planner import candidates, ranking
@@ -129,7 +130,9 @@ def test_a_reversal_is_what_a_ranking_with_its_settings_gives(select, link, chan
     ranked = ranking.rank_methods(build(link, **settings))
     assert ranked.tied == (ranked.one_site,)
     assert [reversal.change for reversal in ranked.reversals] == changes
-    for reversal in ranked.reversals:
+    lines = describe_reversals(ranked)
+    for reversal, line in zip(ranked.reversals, lines, strict=True):
+        assert all(part in line for part in (reversal.change, format_options(reversal.settings), reversal.method))
         changed = ranking.rank_methods(vary_scenario(ranked.scenario, reversal.settings))
         winner = changed.methods[0]
         assert (winner.candidate.label, winner.plan.global_batch) == (reversal.method, reversal.global_batch)

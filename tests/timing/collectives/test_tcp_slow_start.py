@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import simdist
 from simdist.communication.algorithms import collectives_named
 from simdist.communication.descriptors import CollectiveOp, ReceiveOp, SendOp, SleepOp, StepOps
 from simdist.network.builtin_topologies.star import Star
@@ -193,3 +194,16 @@ def test_a_message_within_a_host_without_links_has_no_delay() -> None:
     network = Star(workers_per_host=2, initial_window=10).network(4)
     assert compute_message_delay(network, 0, 1, MIB) == 0
     assert compute_message_delay(network, 0, 2, MIB) > 0
+
+
+@pytest.mark.parametrize("collectives", ["ring", "nccl(buffer=256KiB)"])
+def test_parallel_connections_multiply_every_limit_on_the_bytes_in_flight(collectives):
+    def plan_seconds(**network):
+        settings = {f"network.{key}": value for key, value in network.items()}
+        settings |= {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 64, "overlap.policy": "none"}
+        return simdist.plan("gpt2-124m", settings, sites=2, gpus_per_site=1, link="100Gbit/s,20ms").step_seconds
+
+    narrow = {"window": "1MiB", "initial_window": 10, "collectives": collectives}
+    wide = {"window": "4MiB", "initial_window": 40, "collectives": collectives.replace("256KiB", "1MiB")}
+    assert plan_seconds(**narrow, parallel_connections=4) == pytest.approx(plan_seconds(**wide))
+    assert plan_seconds(**narrow) > 1.5 * plan_seconds(**wide)
