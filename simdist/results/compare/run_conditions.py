@@ -42,7 +42,7 @@ def find_run_differences(
     runs = {method.label: method.runs[0] for method in methods}
     trained = {label: run for label, run in runs.items() if not run.launched}  # a script's settings are unknown
     models = _describe_models(trained)
-    batches = _count_batches(trained)
+    batches = count_batches(trained)
     rivals = {}
     for method in methods:
         run = runs[method.label]
@@ -77,7 +77,7 @@ def _describe_setting(value: Any) -> Any:
     return PurePath(value).name if isinstance(value, str) else "unset" if value is None else value
 
 
-def _count_batches(runs: Mapping[str, Run]) -> dict[str, tuple[float | None, str]]:
+def count_batches(runs: Mapping[str, Run]) -> dict[str, tuple[float | None, str]]:
     """Return the global batch of each run, and its unit. Earlier releases did not record it."""
     if all(run.summary.get("global_batch") for run in runs.values()):
         return {

@@ -1,0 +1,168 @@
+"""Token multipliers: the tokens that a method needs for the baseline's loss, over the baseline's tokens."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from statistics import fmean, geometric_mean
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+
+from simdist.errors import InputError
+from simdist.results.compare.budgets import get_study_file
+from simdist.results.compare.loss_metrics import Target, loss_curve, value_at_targets
+from simdist.results.compare.methods import Method
+from simdist.results.compare.run_conditions import count_batches
+from simdist.results.io.batch_sizes import read_mean_batch_size
+from simdist.results.io.run_reader import Run
+from simdist.results.io.schemas import Column, read_yaml
+
+if TYPE_CHECKING:
+    from simdist.results.compare.comparison import Comparison
+
+#: The factor by which a sensitivity band is widened at both ends.
+BAND_WIDENING = 1.1
+
+
+@dataclass(frozen=True)
+class TokenMultiplier:
+    """The tokens that a method needs for the baseline's loss, over the baseline's.
+
+    Attributes:
+        value: the geometric mean over seeds; infinite if a seed never reaches the loss.
+        by_seed: each seed's multiplier; infinite if it never reaches the loss.
+        source: ``budgets`` if it is read from the final losses of finished budgets, ``curves`` if from losses in the
+            middle of a run, whose schedule has not ended, and ``given`` if the user specified it.
+        bound: ``upper`` if a seed's first loss already beats the baseline's, so that the multiplier is at most
+            ``limit``. ``lower`` if a seed's last loss misses it, so that it is above ``limit``. Otherwise None.
+        limit: the bound, for which a seed that misses the loss counts with all its tokens; None without a bound.
+        is_baseline: whether this is the method to which the others refer.
+    """
+
+    value: float
+    by_seed: Mapping[int, float] = field(default_factory=dict)
+    source: Literal["budgets", "curves", "given"] = "given"
+    bound: Literal["upper", "lower"] | None = None
+    limit: float | None = None
+    is_baseline: bool = False
+
+    @property
+    def band(self) -> tuple[float, float]:
+        """The sensitivity band: from the seeds' multipliers to 1, widened by :data:`BAND_WIDENING` at both ends.
+
+        On published ladders, differences between tuned methods mostly shrink with size. This is no confidence interval.
+        The baseline is 1 by definition.
+
+        >>> TokenMultiplier(2.0, {0: 1.0, 1: 4.0}).band
+        (0.9090909090909091, 4.4)
+        """
+        if self.is_baseline:
+            return 1.0, 1.0
+        values = [1.0, self.value, *self.by_seed.values()]
+        return min(values) / BAND_WIDENING, max(values) * BAND_WIDENING
+
+    @property
+    def text(self) -> str:
+        """The multiplier or its bound, such as ``1.24×`` or ``over 2.00×``."""
+        if self.bound is None:
+            return f"{self.value:.2f}×"
+        return f"{'at most' if self.bound == 'upper' else 'over'} {self.limit:.2f}×"
+
+
+def measure_token_multipliers(comparison: Comparison) -> dict[str, TokenMultiplier]:
+    """Return the multiplier of each plotted method by label, at the loss that :func:`choose_reference` returns.
+
+    Tokens are the recorded global batch times the steps. They are interpolated linearly between budgets or
+    evaluations, as times to a loss are, and are never extrapolated.
+
+    Raises:
+        InputError: if the runs record no loss or no batch, or the baseline's tokens for the loss are unknown.
+    """
+    target, baseline_tokens = choose_reference(comparison)
+    baseline = get_baseline(comparison)
+    tokens = _accumulate_tokens(comparison)
+    multipliers = {method.label: _measure(method, tokens, target, baseline_tokens) for method in comparison.shown}
+    ones = {run.seed: 1.0 for run in baseline.runs}
+    return multipliers | {baseline.label: TokenMultiplier(1.0, ones, _get_source(baseline), is_baseline=True)}
+
+
+def get_baseline(comparison: Comparison) -> Method:
+    """Return the method to which multipliers refer: the baseline, or without one the first plotted method."""
+    return comparison.baseline or comparison.shown[0]
+
+
+def choose_reference(comparison: Comparison) -> tuple[Target, float]:
+    """Return the loss at which multipliers are measured, and the tokens that the baseline needs for it.
+
+    A target set by the user takes precedence. Otherwise, with budgets, it is the baseline's mean final loss at budget 1
+    (the study's own ``steps``). The report's default target is the loss of the largest budget, which no method that
+    needs more tokens than the baseline could reach. Without budgets, it is the report's target.
+
+    Raises:
+        InputError: as :func:`measure_token_multipliers`.
+    """
+    target = comparison.target
+    baseline = get_baseline(comparison)
+    if not target.exists:
+        raise InputError(f"token multipliers need a target loss, but {target.rule}")
+    tokens = _accumulate_tokens(comparison)
+    if not target.by_hand and _get_source(baseline) == "budgets":
+        steps = _find_unit_budget(baseline.runs[0])
+        curves = [loss_curve(run.steps, target.kind) for run in baseline.runs]
+        loss = fmean(float(np.interp(steps - 1, *curve)) for curve in curves)
+        rule = f"the baseline's mean final {target.kind} loss after {steps:,} steps ({baseline.label})"
+        return replace(target, loss=loss, rule=rule), geometric_mean(tokens[run][steps - 1] for run in baseline.runs)
+    for one in filter(None, [target, comparison.baseline_target]):
+        needed = _measure(baseline, tokens, one, 1.0)
+        if needed.bound is None:
+            return one, needed.value
+    raise InputError(
+        f"--target: got {target.goal}; token multipliers need a target between the first and the last value that every "
+        f"seed of the baseline ({baseline.label}) recorded"
+    )
+
+
+def _find_unit_budget(run: Run) -> int:
+    """Return the steps of budget 1, or those of the longest finished budget if that one is missing."""
+    budgets = read_yaml(get_study_file(run))["budgets"]
+    finished = {len(one.steps["step"]) for one in run.budgets}
+    units = [steps for steps in finished if finished <= {round(budget * steps) for budget in budgets}]
+    return max(units or finished)
+
+
+def _accumulate_tokens(comparison: Comparison) -> dict[Run, Column]:
+    """Return the tokens that each plotted run has trained on after each step: [steps]."""
+    runs = comparison.shown_runs
+    batches = count_batches({str(index): run for index, run in enumerate(runs)})
+    tokens = {}
+    for run, (batch, _) in zip(runs, batches.values(), strict=True):
+        if batch is None or run.launched:
+            raise InputError(f"{run.path}: the run does not record its global batch, which token multipliers need")
+        steps = run.steps["step"]
+        if read_mean_batch_size(run) is not None:  # the recorded global batch is that of the first step
+            steps = np.cumsum(run.steps["batch_size"]) / run.steps["batch_size"][0]
+        tokens[run] = batch * np.asarray(steps, dtype=np.float64)
+    return tokens
+
+
+def _get_source(method: Method) -> Literal["budgets", "curves"]:
+    return "budgets" if all(run.budgets and run.finished for run in method.runs) else "curves"
+
+
+def _measure(method: Method, tokens: Mapping[Run, Column], target: Target, unit: float) -> TokenMultiplier:
+    """Return the tokens that a method needs for ``target``, in multiples of ``unit``."""
+    by_seed = {}
+    limits = []
+    starts_below = False
+    for run in method.runs:
+        needed = value_at_targets(run.steps, tokens[run], np.array([target.loss]), target.curve)[0]
+        by_seed[run.seed] = float(needed / unit)
+        limits.append(min(needed, tokens[run][-1]) / unit)
+        starts_below |= bool((loss_curve(run.steps, target.curve)[1][:1] < target.loss).any())
+    limit = geometric_mean(limits)
+    if math.inf in by_seed.values():
+        return TokenMultiplier(math.inf, by_seed, _get_source(method), "lower", limit)
+    multiplier = TokenMultiplier(limit, by_seed, _get_source(method))
+    return replace(multiplier, bound="upper", limit=limit) if starts_below else multiplier
