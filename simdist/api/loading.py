@@ -15,7 +15,8 @@ from simdist.results.io.run_reader import find_runs
 from simdist.results.reporting.html_report import choose_report_folder, write_report
 from simdist.runs.retime.report_runs import prepare_report_runs
 from simdist.runs.site_options import SiteOptions
-from simdist.runs.site_specs import Cluster
+from simdist.runs.site_specs import Cluster, parse_cluster
+from simdist.runs.sites import SiteLayout
 from simdist.studies.comparison import build_comparison, note_partial_settings
 
 
@@ -64,6 +65,9 @@ def report(
     cluster: Cluster | None = None,
     retime: Mapping[str, Iterable[Any]] | None = None,
     figure_width: float | str | None = None,
+    model: str | None = None,
+    tokens: float | None = None,
+    trust: bool = False,
 ) -> Path:
     """Write a self-contained HTML report that compares runs, and return its path.
 
@@ -79,6 +83,8 @@ def report(
         sites, gpus_per_site, link, cluster: other sites on which to show the runs; see :func:`simdist.run`.
         retime: dotted timing keys and the values at which to retime and show the runs.
         figure_width: the printed width of the figures: ``"column"``, inches, or a length such as ``"84mm"``.
+        model, tokens, trust: report at real size, in a subfolder named after the model. ``settings`` and the sites then
+            describe its cluster; see :meth:`simdist.Study.at_size`.
 
     Raises:
         InputError: if a folder contains no runs, or the report would overwrite a file that simdist did not write.
@@ -87,6 +93,17 @@ def report(
 
     inches = parse_figure_width(figure_width, "figure_width")
     folders = _run_folders(runs)
+    if (model is None and (tokens is not None or trust)) or (model is not None and retime):
+        raise InputError(f"got model={model!r}; expected tokens and trust only with a model, and retime only without")
+    if model is not None:
+        from simdist.api.real_size import compare_folders_at_size
+        from simdist.results.reporting.real_size_report import choose_real_size_folder, write_real_size_report
+
+        layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
+        trusted = trust or (isinstance(runs, Study) and all(run._trusted for run in runs))
+        planned = compare_folders_at_size(folders, model, settings or {}, layout, tokens, target, by, trusted)
+        folder = choose_real_size_folder(folders, None if out is None else Path(out), planned.model)
+        return write_real_size_report(planned, folder, inches)
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
     networks = normalize_grid(retime or {}, "retime")
     if placement or networks:

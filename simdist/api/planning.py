@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
@@ -16,12 +17,14 @@ from simdist.planner.measured_speed import calibrate_plan
 from simdist.planner.model_argument import is_bare_model
 from simdist.planner.model_replacement import build_plan_points
 from simdist.planner.notes import list_baseline_notes, list_plan_notes
+from simdist.results.compare.comparison import compare
 from simdist.results.unused_settings import parse_unused_key
 from simdist.runs.measured_step import MeasuredStep, parse_measured_step
 from simdist.runs.site_specs import Cluster, parse_cluster
 from simdist.runs.sites import SiteLayout
 from simdist.runs.user_state import preserve_user_state
 from simdist.scenario import Scenario, Sweep
+from simdist.studies.real_size import weigh_ranking
 
 if TYPE_CHECKING:
     from simdist.api.results import Run, Study
@@ -147,6 +150,8 @@ def rank_methods(
     measured: str | float | None = None,
     measured_on: Mapping[str, Any] | None = None,
     utilization: float = ranking.DEFAULT_UTILIZATION,
+    multipliers: Mapping[str, float] | Study | str | Path | None = None,
+    tokens: float | None = None,
 ) -> ranking.Ranking:
     """Plan every applicable method and rank them by time per token, like ``simdist plan --compare``.
 
@@ -154,14 +159,27 @@ def rank_methods(
 
     Args:
         utilization: the compute utilization for which each method's rank or interval is searched.
+        multipliers: the tokens that rows need for AdamW's loss, over AdamW's, by label; or a study or its folder, which
+            has measured them. The result's ``real_size`` then compares the times to that loss (docs/real_size.md).
+        tokens: the baseline's training tokens in that comparison; 100B by default.
 
     Raises:
         InputError: as for :func:`plan`, which also describes the other arguments.
     """
+    if tokens is not None and multipliers is None:
+        raise InputError(
+            f"tokens: got {tokens!r} without multipliers; expected both, or each plan's count_days(tokens)"
+        )
     fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
     points = _build_points(model, fixed, layout, parse_measured_step(measured, measured_on))
     ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization, given=fixed)
     _print_unused(list_baseline_notes(ranked.baseline, [method.plan for method in ranked.methods]))
+    if multipliers is not None:
+        values = multipliers if isinstance(multipliers, Mapping) else {}
+        study = None
+        if not isinstance(multipliers, Mapping):
+            study = compare([Path(multipliers)] if isinstance(multipliers, str | Path) else multipliers.folders)
+        ranked = replace(ranked, real_size=weigh_ranking(ranked, study, values, fixed, tokens))
     return ranking.add_bf16_label(ranked)
 
 

@@ -18,6 +18,7 @@ from simdist.named_config import to_plain_data
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.grouping import identify_runs, label_runs
 from simdist.results.compare.labels import find_differing_settings
+from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.warnings import describe_revisions
 from simdist.results.imported_losses import describe_files
 from simdist.results.io.run_reader import Run as Record
@@ -26,6 +27,8 @@ from simdist.results.numerics import NumericsWarning
 from simdist.results.summary_tables.comparison import method_table
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.site_options import SiteOptions
+from simdist.runs.site_specs import Cluster, parse_cluster
+from simdist.runs.sites import SiteLayout
 from simdist.scenario import KINDS, Scenario
 from simdist.scenario.stored_models import restore_model
 from simdist.studies.comparison import build_comparison
@@ -270,6 +273,35 @@ class Study(Sequence[Run]):
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.
         """
         return tabulate_fastest(self._compare_at(target))
+
+    def at_size(
+        self,
+        model: str,
+        settings: Mapping[str, Any] | None = None,
+        *,
+        sites: int | None = None,
+        gpus_per_site: int | None = None,
+        link: str | None = None,
+        cluster: Cluster | None = None,
+        tokens: float | None = None,
+        target: float | str | None = None,
+        trust: bool = False,
+    ) -> RealSizeComparison:
+        """Plan each method on a real model and cluster, and weigh its time by its token multiplier (docs/real_size.md).
+
+        The result prints as the conclusion of ``simdist report --model``, and ``to_dict()`` returns that JSON.
+
+        Args:
+            model, settings, sites, gpus_per_site, link, cluster: as for :func:`simdist.plan`.
+            tokens: the baseline's training tokens at real size; 100B by default.
+            target: the study's loss at which the multipliers are measured.
+            trust: whether to import the classes that the runs name, if another process has trained them.
+        """
+        from simdist.api.real_size import compare_folders_at_size
+
+        layout = SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
+        trusted = trust or all(run._trusted for run in self)
+        return compare_folders_at_size(self.folders, model, settings or {}, layout, tokens, target, None, trusted)
 
     def _compare_at(self, target: float | str | None) -> Comparison:
         return build_comparison(self.folders, target, **describe_request(self))

@@ -51,6 +51,16 @@ def parse_sites(
     return SiteOptions.parse(sites, gpus_per_site, link, cluster or site)
 
 
+def parse_tokens(text: str | None) -> float | None:
+    """Parse ``--tokens``."""
+    from simdist.units import parse_count
+
+    try:
+        return None if text is None else parse_count(text)
+    except ValueError as error:
+        raise InputError(f"--tokens: {error}") from None
+
+
 SCENARIO = Annotated[str, typer.Argument(metavar="SCENARIO", help="A Python or YAML file, or a run folder.")]
 
 
@@ -81,6 +91,7 @@ MEASURED_ON = Annotated[
     list[str] | None,
     typer.Option("--measured-on", metavar="KEY=VALUE", hidden=True),
 ]
+TOKENS = Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Train at each of these values; repeatable.")
 ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,8 @@ from simdist.commands.plan_summary import (
     round_size,
 )
 from simdist.commands.plan_tables import build_plan_tables
+from simdist.commands.report_command import print_notes
+from simdist.commands.report_real_size import print_comparison
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.machine.terminal import print_notice
@@ -52,15 +55,18 @@ from simdist.planner.ranking import (
 from simdist.planner.remedies import MIN_SPEEDUP
 from simdist.planner.retiming import find_slow_link, find_slowest_rate
 from simdist.planner.site_selection import has_unequal_sites
+from simdist.results.compare.comparison import compare
 from simdist.results.compare.conditions import summarize_differences
 from simdist.results.compare.labels import join_labels
 from simdist.results.compare.margins import export_margin
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
 from simdist.results.io.recorder import write_json
+from simdist.results.reporting.real_size_report import write_real_size_report
 from simdist.runs.one_site import list_sites
 from simdist.scenario import Scenario, Sweep
 from simdist.scenario.row_shares import ASSUMES
+from simdist.studies.real_size import read_multipliers, weigh_ranking
 from simdist.units import format_count, format_rate, format_size, format_time
 
 _MIN_USEFUL_UTILIZATION = 0.02
@@ -77,6 +83,7 @@ def compare_command(
     verbose: bool = False,
     given: Collection[str] = (),
     quick: QuickAnswer | None = None,
+    multipliers: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Print the ranking, save it with its figure and page, and return it as plain data.
 
@@ -89,6 +96,7 @@ def compare_command(
         verbose: whether to print the full table of each method too.
         given: the dotted keys that the user has set.
         quick: the answer from an earlier ranking, which this one replaces in the cache.
+        multipliers: the values of ``--multiplier``.
 
     Raises:
         InputError: if there are several scenarios, the baseline cannot be planned, or ``out`` or ``study`` exists.
@@ -101,6 +109,8 @@ def compare_command(
         )
     if study is not None and (study.exists() or study.suffix.lower() not in (".yaml", ".yml")):
         raise InputError(f"--study: got {str(study)!r}; expected the name of a new YAML file, such as study.yaml")
+    folders, values = read_multipliers(multipliers)
+    measured = compare(folders) if folders else None
     folder = out or create_unique_folder(Path("runs") / f"{scenario.name}-plan")
     with claim_folder(folder, "plan", made=out is None) as claim, claim.initializing():
         target = DEFAULT_UTILIZATION if utilization is None else utilization
@@ -124,6 +134,8 @@ def compare_command(
         waits = start_latency_curves(fitting)
         if quick is not None and not has_unequal_sites(scenario):  # some of those sites may beat every row
             quick.store([(one.candidate.label, one.plan) for one in ranking.rivals])
+        if multipliers:
+            ranking = replace(ranking, real_size=weigh_ranking(ranking, measured, values, given, tokens))
         result = {**add_bf16_label(ranking).to_dict(tokens), "one_site_crossover": crossover and crossover._asdict()}
         result |= export_margin(margin)
         figure = _save_ranking(ranking, result, folder)
@@ -133,11 +145,18 @@ def compare_command(
         write_ranking_page(ranking, rows, page, tokens, headline, notes)
         if study is not None:
             _write_study(ranking, study)
+        if ranking.real_size is not None:
+            result["report"] = str(write_real_size_report(ranking.real_size, folder))
 
     if verbose:
         for table in build_plan_tables([(one.candidate.label, one.plan) for one in ranking.methods], console.width):
             Console().print(table)
-    if study is not None:
+    if ranking.real_size is not None:
+        print("\nThe ranking above is by time per token. With the token multipliers:")
+        print_comparison(ranking.real_size)
+        print_notes(ranking.real_size.notes)
+        print(f"Report with multipliers: {result['report']}")
+    elif study is not None:
         print(f"{CONVERGENCE_NOTE} To measure that on a small model: simdist study {study} --quick")
     elif scenario.mesh.replicas > 1 and ranking.baseline.bottleneck_bytes_per_step and not scenario.network.trace:
         print(f"{CONVERGENCE_NOTE} Add --study study.yaml to write a small study that measures it.")

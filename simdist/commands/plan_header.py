@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from simdist.commands.plan_reduce_dtype import describe_reduce_dtype
-from simdist.network.builtin_topologies.sites import Sites
 from simdist.planner.core import RunEstimate
+from simdist.planner.setup_text import describe_devices, describe_network
 from simdist.runs.sweep.naming import value_label
 from simdist.scenario import Scenario
-from simdist.scenario.link_rates import get_other_rate_settings
 from simdist.settings import Settings
-from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.compute.uncertainty import is_estimated
-from simdist.units import format_count, format_rate, format_time
+from simdist.units import format_count
 
 
 def format_plan_header(plans: Sequence[RunEstimate], with_steps: bool = True) -> str:
@@ -49,20 +47,6 @@ def describe_training(scenario: Scenario) -> str:
     return f"{methods}; wire: {_describe_wire(scenario)}"
 
 
-def describe_devices(scenario: Scenario, separator: str) -> str:
-    """Name each distinct device, followed by its software or by ``separator`` and its MFU."""
-    compute = scenario.compute
-    distinct = list(map(compute.resolve_group, compute.groups)) or [compute]
-    return " and ".join(dict.fromkeys(_describe_device(own, separator) for own in distinct))
-
-
-def _describe_device(compute: ComputeSettings, separator: str) -> str:
-    speed = f"{separator} mfu {compute.mfu:g}"
-    if compute.operator_model is not None:
-        speed = f" with {compute.software} software"
-    return compute.device + speed + ("" if compute.scale is None else f" x {compute.scale:g}")
-
-
 def list_measurement_advice(scenarios: Iterable[Scenario]) -> list[str]:
     """Return the line on how to narrow the range, unless the user has given the speed of the GPUs."""
     if not any(is_estimated(scenario.compute) for scenario in scenarios):
@@ -92,20 +76,3 @@ def _describe_wire(scenario: Scenario) -> str:
 def _describe_overlap(scenario: Scenario) -> str:
     policy, lost = scenario.overlap.policy, scenario.compute.lost_share
     return policy if policy == "none" or not lost else f"{policy}, contention {lost:g}"
-
-
-def describe_network(scenario: Scenario) -> str:
-    """Describe the topology, its link rates and latency, and the collective algorithms."""
-    network = scenario.network
-    rate, delay = format_rate(network.bandwidth), format_time(network.latency)
-    inner = {key: value for key, value in get_other_rate_settings(network).items() if isinstance(value, float)}
-    if isinstance(network, Sites):
-        if network.server_bandwidths:
-            del inner["server_bandwidth"]
-        if network.bandwidths or network.uploads or network.latencies:
-            links = map(network.get_link, range(len(network.clusters(network.hosts_needed(scenario.workers)))))
-            each = (f"{format_rate(down)} down, {format_rate(up)} up, {format_time(lag)}" for down, up, lag in links)
-            rate, delay = f"({'; '.join(each)})", ""
-            inner.pop("upload", None)
-    rate = ", ".join([rate, *(f"{key} {format_rate(value)}" for key, value in inner.items())])
-    return ", ".join(filter(None, [network.topology, rate, delay, network.collectives, network.sharing]))

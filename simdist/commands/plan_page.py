@@ -10,12 +10,10 @@ from simdist.commands.plan_summary import format_options, round_size
 from simdist.planner.latency_curves import TOLERANCE, list_latency_factors
 from simdist.planner.ranking import CURVE_FACTORS, RankedMethod, Ranking
 from simdist.planner.retiming import find_slow_link, find_slowest_rate
+from simdist.results.compare.real_size import DEFAULT_TOKENS
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.reporting.template_loader import load_template
 from simdist.units import format_count, format_rate, format_time
-
-#: The budget for which the page shows days if the user gave none.
-DEFAULT_TOKENS = 100e9
 
 
 def write_ranking_page(

@@ -85,8 +85,7 @@ def report_command(
     if figures is not None and (csv or latex or chosen or verbose):
         raise InputError("--figure writes no tables; expected none of --csv, --latex, --table and --verbose with it")
     inches = parse_figure_width(figure_width, "--figure-width")
-    by = None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
-    comparison = build_comparison(paths, target, by, trusted, retime=retime, explained=True)
+    comparison = build_comparison(paths, target, split_keys(group_by), trusted, retime=retime, explained=True)
     comparison = note_partial_settings(comparison, parse_set(changes))
     folder = choose_report_folder(paths, out)
     tabulate = partial(tabulate_method_utilization, comparison, parse_set(changes))
@@ -100,16 +99,16 @@ def report_command(
         return {**build_report_data(comparison), "figures": files}
     utilization = tabulate()
     all_tables = build_exported_tables(comparison, utilization)
-    selected = None if chosen is None else _select_tables(all_tables, chosen)
+    selected = None if chosen is None else select_tables(all_tables, chosen)
     page = write_report(comparison, folder, utilization, inches)
     if csv is not None:
-        _write_csv(all_tables, csv)
+        write_csv(all_tables, csv)
     if latex:
         texts = [paper_table(comparison)] if selected is None else [table.latex() for table in selected]
         others = f"\n% others: --table {','.join(table.name for table in all_tables)}" if selected is None else ""
         print(f"% \\usepackage{{booktabs}}{others}\n" + "\n\n".join(texts))
     elif selected is not None:
-        _show(selected)
+        show_tables(selected)
     else:
         _print_summary(comparison)
         if verbose or changes:  # --set affects only the table of required bandwidths
@@ -123,15 +122,23 @@ def report_command(
     return {**build_report_data(comparison, utilization), "report": shown(page)}
 
 
+def split_keys(group_by: str | None) -> list[str] | None:
+    return None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
+
+
 def _print_caveats(comparison: Comparison, with_conditions: bool) -> None:
     """Print the notes, ``with_conditions`` if there is no conclusion that opens with those."""
-    sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
     conditions = comparison.condition_notes if with_conditions else []
-    for caveat in dict.fromkeys((*conditions, *comparison.notices(), *comparison.cautions)):
+    print_notes([*conditions, *comparison.notices(), *comparison.cautions])
+
+
+def print_notes(notes: Sequence[str]) -> None:
+    sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
+    for caveat in dict.fromkeys(notes):
         print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
 
 
-def _select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
+def select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
     known = {table.name: table for table in found}
     selected = [*known] if names == ALL else [name.strip() for name in names.split(",")]
     for name in selected:
@@ -142,7 +149,7 @@ def _select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
     return [known[name] for name in selected]
 
 
-def _write_csv(found: Sequence[Table], folder: Path) -> None:
+def write_csv(found: Sequence[Table], folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for table in found:
@@ -160,7 +167,7 @@ def _print_summary(comparison: Comparison) -> None:
     facts = [f"{name}: {text}." for name, text in describe_experiment(comparison).items()]
     print(wrap(" ".join([*facts, *define_labels(comparison)])))
     if (table := build_loss_in_time_table(comparison, brief=True)).rows:
-        _show([table])
+        show_tables([table])
 
 
 def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: Comparison) -> None:
@@ -168,14 +175,14 @@ def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: C
     if any(table.name == "baseline" for table in short_tables):  # it already gives these times as ratios
         redundant = {f"time to {comparison.target.text}, {place}" for place in comparison.panel_networks}
         short_tables = [table.select_columns({*table.header} - redundant) for table in short_tables]
-    _show(short_tables, comparison.target_description, show_significance=comparison.seeds > 1)
+    show_tables(short_tables, comparison.target_description, show_significance=comparison.seeds > 1)
     for omission in used.describe_omissions():
         print(omission)
     if used.without_compression_time:
         print(f"{list_labels(used.without_compression_time)}: {MISSING_COSTS_NOTE}")
 
 
-def _show(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
+def show_tables(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
     console = Console(width=get_width())
     for table in found:
         console.print(Text(f"\n{table.title}", "bold"))

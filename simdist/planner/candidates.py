@@ -175,11 +175,17 @@ def list_candidates(scenario: Scenario, global_batch: int | None = None) -> Iter
         label = _BF16_LARGE_BATCH_LABEL if scenario.codecs["grads"] == "bf16" else _LARGE_BATCH_LABEL
         settings = {"accumulate": accumulate, "accumulate_sync": "last"}
         yield Candidate(label, settings, None, study=None, is_large_batch=True)
-    if mesh.replicas > 1 and mesh.stages == 1:
-        # One stage replaces each replica, and more micro-batches keep the global batch the same.
-        count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
-        stages = {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
+    if stages := describe_pipeline(scenario):
         yield Candidate(_PIPELINE_LABEL, stages, None, study=None, exact=True)
+
+
+def describe_pipeline(scenario: Scenario) -> dict[str, Any]:
+    """Return the overrides that replace each replica by a stage at the same global batch, if there are any."""
+    mesh = scenario.mesh
+    if mesh.replicas == 1 or mesh.stages > 1:
+        return {}
+    count = math.ceil(round(count_micro_batches(scenario) / mesh.shards, 6))
+    return {"mesh.replicas": 1, "mesh.stages": mesh.replicas, "accumulate": count, **reset_shares(scenario)}
 
 
 def build_own_candidate(scenario: Scenario, given: Collection[str]) -> Candidate:

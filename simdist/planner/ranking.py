@@ -46,6 +46,7 @@ from simdist.planner.site_selection import (
 from simdist.planner.step_range import could_tie
 from simdist.results.compare.conditions import Difference
 from simdist.results.compare.link_use import CONNECTIONS_KEY
+from simdist.results.compare.real_size import RealSizeComparison
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
 from simdist.runs.replay.bottleneck import Bottleneck
 from simdist.scenario import Scenario
@@ -169,6 +170,7 @@ class Ranking:
         subset: the plan without ``unhelpful_sites``.
         differences: the conditions that planning could not make equal between the rows at the given batch.
         reversals: the larger batch and the longer intervals under which another method wins, if any do.
+        real_size: the rows' times to the baseline's loss, if token multipliers were given.
     """
 
     scenario: Scenario
@@ -182,6 +184,7 @@ class Ranking:
     subset: SubsetPlan | None = None
     differences: tuple[Difference, ...] = ()
     reversals: tuple[Reversal, ...] = ()
+    real_size: RealSizeComparison | None = None
 
     @property
     def rivals(self) -> list[RankedMethod]:
@@ -212,6 +215,7 @@ class Ranking:
             "unhelpful_sites": self.subset and self.subset.to_dict(tokens),
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "reversals": [reversal._asdict() for reversal in self.reversals],
+            **({"real_size": self.real_size.to_dict()} if self.real_size else {}),
         }
 
 
@@ -263,7 +267,7 @@ def rank_methods(
             is_own = candidate.label == OWN_METHOD
             varied = override(scenario, candidate.settings) if is_own else vary_scenario(base, candidate.settings)
             if _describe_method(varied) not in map(_describe_method, scenarios.values()):
-                chosen, scenarios[candidate.label], planned = _plan_fastest_form(candidate, varied, planner)
+                chosen, scenarios[candidate.label], planned = plan_fastest_form(candidate, varied, planner)
                 add_row(chosen, *planned)
         except InputError as error:
             left_out[candidate.label] = str(error)
@@ -367,7 +371,7 @@ def _find_larger_batch(
     return Reversal("batch", *overtaker, settings, large.plan.global_batch)
 
 
-def _plan_fastest_form(
+def plan_fastest_form(
     candidate: Candidate, scenario: Scenario, planner: Planner
 ) -> tuple[Candidate, Scenario, tuple[RunEstimate, MemoryFit]]:
     """Return the candidate with its scenario and plan, including its ``unsharded`` settings if they are faster."""
@@ -423,18 +427,21 @@ def _analyze(
 
 
 def _trace_utilization(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
-    scenario = estimate.scenario
     useful = estimate.utilisation * estimate.step_seconds
-    rate, _ = find_slow_link(scenario)
+    rate, _ = find_slow_link(estimate.scenario)
+    return {rate * factor: useful / seconds for factor, seconds in trace_step_seconds(estimate, shared).items()}
 
+
+def trace_step_seconds(estimate: RunEstimate, shared: SharedResults) -> dict[float, float]:
+    """Return a plan's step time at each of :data:`CURVE_FACTORS` times the bandwidth of its slow links."""
+    scenario = estimate.scenario
     if estimate.bottleneck_bytes_per_step == 0 and not scenario.network.has_own_links:
-        return {rate * factor: useful / estimate.step_seconds for factor in CURVE_FACTORS}
+        return dict.fromkeys(CURVE_FACTORS, estimate.step_seconds)
 
     def simulate(factor: float) -> float:
         return retime_step(estimate, scale_slow_links(scenario, factor), shared)
 
-    seconds = BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
-    return {rate * factor: useful / seconds[factor] for factor in CURVE_FACTORS}
+    return BandwidthCurve(simulate, {1.0: estimate.step_seconds}).tabulate(CURVE_FACTORS)
 
 
 def _find_target_setting(

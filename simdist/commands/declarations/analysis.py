@@ -21,12 +21,14 @@ from simdist.commands.options import (
     SET,
     SITE,
     SITES,
+    TOKENS,
     TRUST,
     VERBOSE,
     collect_overrides,
     example,
     local_folder,
     parse_sites,
+    parse_tokens,
     prepend_network,
 )
 from simdist.commands.output import handle_output
@@ -82,12 +84,16 @@ def plan(
     site: SITE = None,
     cluster: CLUSTER = None,
     link: LINK = None,
-    tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
+    tokens: TOKENS = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
     compare: Annotated[
         bool, typer.Option("--compare", help="Rank methods; --utilization X sets their target (0.8).")
     ] = False,
+    multiplier: Annotated[
+        list[str] | None,
+        typer.Option("--multiplier", metavar="STUDY|NAME=X", help="Tokens that methods need; repeatable."),
+    ] = None,
     best_layout: Annotated[
         bool, typer.Option("--best-layout", help="Search for the fastest layout that fits.")
     ] = False,
@@ -130,7 +136,7 @@ def plan(
     if other_model is not None:
         changes += [f"workload={json.dumps(other_model, ensure_ascii=False)}"]
     quick = None
-    if compare or study is not None or utilization is not None:
+    if compare or multiplier or study is not None or utilization is not None:
         from simdist.commands.plan_quick_answer import QuickAnswer
 
         quick = QuickAnswer(options, model, changes, over, measured, measured_on, engine, losses)
@@ -142,12 +148,8 @@ def plan(
         from simdist.runs.measured_step import parse_measured_step
         from simdist.runs.sites import SiteLayout
         from simdist.scenario.loading import parse_over, parse_set
-        from simdist.units import parse_count
 
-    try:
-        budget = None if tokens is None else parse_count(tokens)
-    except ValueError as error:
-        raise InputError(f"--tokens: {error}") from None
+    budget = parse_tokens(tokens)
     step = parse_measured_step(measured, parse_set(measured_on or []))
     layout = SiteLayout(sites, gpus_per_site, link, options.specs)
     curve = {
@@ -176,7 +178,7 @@ def plan(
                 "`simdist report` to compare them"
             )
         return compare_command(
-            points, budget, utilization, out, study, layout.names, verbose, parse_set(changes), quick
+            points, budget, utilization, out, study, layout.names, verbose, parse_set(changes), quick, multiplier or ()
         )
 
 
@@ -214,11 +216,19 @@ def report(
     figure: Annotated[
         str | None, typer.Option("--figure", metavar="NAME,...", help="Write only these figures.")
     ] = None,
+    model: Annotated[
+        str | None, typer.Option("--model", metavar="NAME", help="Plan the methods on this model, at real size.")
+    ] = None,
+    tokens: TOKENS = None,
+    network: NETWORK = None,
+    measured: MEASURED = None,
+    measured_on: MEASURED_ON = None,
+    trust: TRUST = False,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
     Runs that differ only in seed and tuned values count as one method. --retime shows them under other timing
-    keys; --set changes only the bandwidth that each needs.
+    keys; --set changes only the bandwidth that each needs. With --model, the cluster options are those of plan.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results
@@ -232,7 +242,33 @@ def report(
         )
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     networks = parse_over(retime or [], "--retime")
+    planning = {"--tokens": tokens, "--network": network, "--measured": measured or measured_on, "--trust": trust}
+    recorded = {"--retime": retime, "--figure": figure, "--verbose": verbose}
+    for option in (option for option, value in (planning if model is None else recorded).items() if value):
+        raise InputError(f"got {option}, which applies only {'with' if model is None else 'without'} --model NAME")
     with open_all_results(paths, out, print_notice) as (sources, shown):
+        if model is not None:
+            from simdist.commands.report_real_size import real_size_command
+            from simdist.runs.measured_step import parse_measured_step
+            from simdist.runs.sites import SiteLayout
+
+            return real_size_command(
+                sources,
+                out,
+                model,
+                prepend_network(network, changes),
+                SiteLayout(sites, gpus_per_site, link, placement.specs),
+                measured=parse_measured_step(measured, parse_set(measured_on or [])),
+                tokens=parse_tokens(tokens),
+                trusted=trust,
+                target=target,
+                group_by=group_by,
+                shown=shown,
+                csv=csv,
+                latex=latex,
+                chosen=table,
+                figure_width=figure_width,
+            )
         folders = sources
         if placement or networks:
             out = choose_report_folder(sources, out)

@@ -41,8 +41,8 @@ from simdist.results.io.schemas import Column
 from simdist.results.io.stored_mesh import has_pipeline
 
 #: points of an interpolated line
-_LINE_POINTS = 120
-_NEAR_MISS_OPACITY = 0.45
+LINE_POINTS = 120
+NEAR_MISS_OPACITY = 0.45
 
 
 @with_style
@@ -83,7 +83,7 @@ def plot_speedup_vs_bandwidth(comparison: Comparison, baseline: str) -> Figure:
     references = _draw_methods(axes, comparison, gains, compute_speedup)
     low, high = _find_limits(axes, gains)  # without one site, whose speedup on slow links would flatten the others
     if (alone := comparison.one_site) is not None:
-        dense = np.geomspace(rates[0], rates[-1], _LINE_POINTS)
+        dense = np.geomspace(rates[0], rates[-1], LINE_POINTS)
         speedups = compute_speedup({rates[0]: alone.seconds}, dense)
         references.append((axes.plot(dense, speedups, gid="one site", **ONE_SITE_LINE)[0], alone.label))
         high = max(high, 1.1 * speedups.min())
@@ -118,7 +118,7 @@ def _draw_methods(
     for at, (label, (rates, logs)) in enumerate(points.items()):
         own_rates, own_logs = simulated[label]
         curve = {**dict(zip(own_rates, np.exp(own_logs.mean), strict=True)), **comparison.time_curves.get(label, {})}
-        dense = np.geomspace(rates[0], rates[-1], _LINE_POINTS)
+        dense = np.geomspace(rates[0], rates[-1], LINE_POINTS)
         look = styles[label].keywords()
         axes.plot(rates, np.exp(logs.mean), label=label, zorder=2.1, **look | {"linestyle": "none"})
         axes.plot(dense, evaluate(curve, dense), **look | {"marker": ""})
@@ -132,8 +132,8 @@ def _draw_methods(
     entries = []
     for method in comparison.shown:
         if miss := near.get(method.label):
-            dense = np.union1d(np.geomspace(common[0], common[-1], _LINE_POINTS), common)
-            look = styles[method.label].keywords() | {"markevery": np.isin(dense, common), "alpha": _NEAR_MISS_OPACITY}
+            dense = np.union1d(np.geomspace(common[0], common[-1], LINE_POINTS), common)
+            look = styles[method.label].keywords() | {"markevery": np.isin(dense, common), "alpha": NEAR_MISS_OPACITY}
             [line] = axes.plot(dense, evaluate(dict(zip(common, miss.seconds, strict=True)), dense), **look)
             entries.append((line, f"{method.label}: {miss.text}"))
         elif method.label not in points and not method.lacks_loss(comparison.target.kind):

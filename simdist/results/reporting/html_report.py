@@ -101,10 +101,10 @@ def write_report(
     figures = draw_all(comparison, used, figure_width)
     page = folder / "report.html"
     try:
-        _claim_folder(folder)
+        claim_report_folder(folder)
         if used.rows:
             used.write(folder / "figures")
-        images = {drawn.name: _embedded(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
+        images = {drawn.name: embed_figure(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
         _match_figure_files(figures, comparison, folder / "figures")
         texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
@@ -127,13 +127,13 @@ def _match_figure_files(figures: Sequence[ReportFigure], comparison: Comparison,
 def write_figures(figures: Sequence[ReportFigure], folder: Path) -> list[Path]:
     """Write only these figures to a report's folder, and return their PNG files. Raise InputError if that fails."""
     try:
-        _claim_folder(folder)
+        claim_report_folder(folder)
         return [save_figure(one.figure, folder / "figures" / one.name)[0] for one in figures if one.figure is not None]
     except OSError as error:
         raise InputError(f"cannot write figures to {folder}: {error}; choose another folder with --out") from error
 
 
-def _claim_folder(folder: Path) -> None:
+def claim_report_folder(folder: Path) -> None:
     """Write a placeholder page if there is no report yet, which marks the figures as simdist's."""
     page = folder / "report.html"
     if not page.exists():
@@ -250,7 +250,7 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _embedded(drawn: ReportFigure, folder: Path) -> dict[str, str]:
+def embed_figure(drawn: ReportFigure, folder: Path) -> dict[str, str]:
     """Save a figure and return its ``svg`` and ``pdf`` as data URLs, so that the page is self-contained."""
     assert drawn.figure is not None
     _, svg = save_figure(drawn.figure, folder / drawn.name)

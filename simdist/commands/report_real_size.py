@@ -1,0 +1,81 @@
+"""``simdist report --model`` and ``simdist plan --multiplier``: print and save a comparison at real size."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from simdist.commands.plan_command import calibrate_command, resolve_plan_scenarios
+from simdist.commands.report_command import print_notes, select_tables, show_tables, split_keys, write_csv
+from simdist.machine.terminal import wrap
+from simdist.planner.recording_cache import caching_recordings
+from simdist.results.compare.comparison import compare
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.results.figures.print_width import parse_figure_width
+from simdist.results.reporting.real_size_report import (
+    FIGURE,
+    build_real_size_table,
+    choose_real_size_folder,
+    write_real_size_report,
+)
+from simdist.runs.measured_step import MeasuredStep
+from simdist.runs.sites import SiteLayout
+from simdist.scenario.overrides import parse_set
+from simdist.studies.real_size import check_model, compare_at_size, complete_link
+
+
+def real_size_command(
+    paths: list[Path],
+    out: Path | None,
+    model: str,
+    changes: Sequence[str],
+    layout: SiteLayout,
+    *,
+    measured: MeasuredStep | None,
+    tokens: float | None,
+    trusted: bool,
+    target: str | None,
+    group_by: str | None,
+    shown: Callable[[Path], str],
+    csv: Path | None,
+    latex: bool,
+    chosen: str | None,
+    figure_width: str | None,
+) -> dict[str, Any]:
+    """Plan a study's methods on a model and cluster, write the report, print its summary, and return its data.
+
+    The options are those of ``plan_command`` and ``report_command``.
+    """
+    check_model(model)
+    inches = parse_figure_width(figure_width, "--figure-width")
+    study = compare(paths, target, split_keys(group_by))
+    layout = complete_link(layout, parse_set(changes))
+    with caching_recordings(not trusted):
+        if measured is not None:
+            changes = [*changes, calibrate_command(model, changes, layout, measured)]
+        [cluster] = resolve_plan_scenarios(model, changes, (), layout).values()
+        folder = choose_real_size_folder(paths, out, cluster.name)
+        comparison = compare_at_size(study, cluster, parse_set(changes), tokens, trusted)
+    tables = select_tables([build_real_size_table(comparison)], chosen or "all")
+    page = write_real_size_report(comparison, folder, inches)
+    figure = shown(folder / "figures" / f"{FIGURE}.png")
+    if csv is not None:
+        write_csv(tables, csv)
+    if latex:
+        print(f"% \\usepackage{{booktabs}}\n{tables[0].latex()}")
+    elif chosen is not None:
+        show_tables(tables)
+    else:
+        print_comparison(comparison)
+    print_notes([*(comparison.condition_notes if latex or chosen else ()), *comparison.notes])
+    if not latex and chosen is None:
+        print(f"Figure: {figure}\nReport: {shown(page)}")
+    return {**comparison.to_dict(), "figure": figure, "report": shown(page)}
+
+
+def print_comparison(comparison: RealSizeComparison) -> None:
+    """Print the conclusion, the table and the setup."""
+    print(*(wrap(line, "    " * line.startswith(" ")) for line in comparison.conclusion.splitlines()), sep="\n")
+    show_tables([build_real_size_table(comparison)])
+    print("", wrap(" ".join(f"{heading}: {text}." for heading, text in comparison.setup.items())), "", sep="\n")

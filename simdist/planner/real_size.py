@@ -1,0 +1,134 @@
+"""Plans of given methods on one cluster, each with the advantages of a ranking's row, weighed by token multipliers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any
+
+from simdist.codecs.config import get_cached_codec
+from simdist.codecs.sparse import SparseCodec
+from simdist.errors import InputError
+from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
+from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
+from simdist.planner.core import RunEstimate, SimulatorCache
+from simdist.planner.equal_rows import EqualPlanner
+from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.notes import list_baseline_notes
+from simdist.planner.one_site_run import is_exact
+from simdist.planner.ranking import CURVE_FACTORS, plan_fastest_form, trace_step_seconds
+from simdist.planner.retiming import find_slow_link
+from simdist.planner.setup_text import describe_devices, describe_network
+from simdist.planner.site_selection import plan_best_site
+from simdist.results.compare.labels import group_by_reason, join_labels
+from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
+from simdist.results.compare.token_multipliers import TokenMultiplier
+from simdist.results.config_diff import flatten_config
+from simdist.scenario import Scenario
+from simdist.scenario.overrides import override
+from simdist.timing.compute.uncertainty import find_compute_range, is_estimated
+from simdist.units import format_count, format_size
+
+
+@disable_full_gc(PLAN_THRESHOLD)
+def compare_plans(
+    cluster: Scenario,
+    methods: Mapping[str, Mapping[str, Any]],
+    multipliers: Mapping[str, TokenMultiplier],
+    given: Collection[str] = (),
+    tokens: float | None = None,
+    aliases: Mapping[str, str] = {},
+) -> RealSizeComparison:
+    """Plan each method on all sites, and on one if its losses would be the same there.
+
+    Args:
+        cluster: the model and cluster; its own method is ignored.
+        methods: the overrides of each method, by label.
+        given: the dotted keys that the user has set, which the choice of precision and layouts respects.
+        tokens: the baseline's training tokens.
+        aliases: label -> the method whose multiplier it shares, because it is another layout of that method.
+
+    Raises:
+        InputError: if no method that reaches the baseline's loss can be planned in the GPUs' memory.
+    """
+    if tokens is not None and not (isinstance(tokens, int | float) and 0 < tokens < math.inf):
+        raise InputError(f"tokens: got {tokens!r}; expected a positive number, such as 20e9")
+    base = vary_scenario(override(cluster, select_precision(cluster, given)), BASELINE)
+    simulators = SimulatorCache(size=SEARCH_CACHE_SIZE)
+    planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
+    baseline, _ = planner(base)  # as in a ranking, AdamW's connections are those that all methods get
+    bandwidth, _ = find_slow_link(base)
+    choices: dict[str, Choice] = {}
+    plans: dict[str, RunEstimate] = {}
+    left_out: dict[str, str] = {}
+    fixed_settings = {}
+
+    def add_choice(label: str, method: str, estimate: RunEstimate, settings: dict[str, Any], alone: bool) -> None:
+        if not estimate.memory.fits():
+            left_out[label] = f"it needs {format_size(estimate.memory.reserved())} of memory per GPU"
+            return
+        seconds = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario))
+        curve = {bandwidth * factor: seconds[factor] for factor in CURVE_FACTORS}
+        sizes = estimate.bottleneck_bytes_per_step or 0.0, estimate.memory.reserved()
+        choices[label] = Choice(method, curve, estimate.global_batch, alone, *sizes, settings)
+        plans[label] = estimate
+
+    for label, settings in methods.items():
+        name = label
+        try:
+            scenario = vary_scenario(base, settings)
+            candidate = build_own_candidate(scenario, given)
+            candidate, scenario, (estimate, fit) = plan_fastest_form(
+                candidate, override(scenario, candidate.settings), planner
+            )
+            add_choice(label, aliases.get(label, label), estimate, {**candidate.settings, **fit.settings}, False)
+            if multipliers[aliases.get(label, label)].source != "given" and (fixed := list_fixed_settings(scenario)):
+                fixed_settings[label] = fixed
+            name = f"{label}, one site alone"
+            if label in aliases or not is_exact(scenario):
+                continue
+            if site := plan_best_site(scenario, simulators, planner):
+                add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
+        except InputError as error:
+            left_out[name] = str(error)
+
+    notes = [f"Left out {join_labels(labels)}: {why}." for why, labels in group_by_reason(left_out).items()]
+    if all(multipliers[choice.method].bound == "lower" for choice in choices.values()):
+        raise InputError(" ".join(["got no method that reaches the baseline's loss and can be planned.", *notes]))
+    if baseline.bottleneck_bytes_per_step and not any(choice.is_one_site for choice in choices.values()):
+        notes.append(
+            "One site alone is not shown, and may be faster. It needs a synchronous method without compression."
+        )
+    if is_estimated(base.compute):
+        low, high = find_compute_range(base.compute).crossover
+        notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
+    notes += list_baseline_notes(baseline, [*plans.values()])
+    unit = baseline.counted[1]
+    sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
+    setup = {
+        "Model": f"{base.name}, {sizes}",
+        "GPUs": f"{base.mesh.shape}, {describe_devices(base, ' at')}",
+        "Network": describe_network(base),
+        "Default encoding": f"{base.codecs['grads']} gradients and {base.codecs['factors']} factors",
+    }
+    comparison = RealSizeComparison(
+        choices, multipliers, base.name, baseline.parameters, tokens or DEFAULT_TOKENS, unit, bandwidth, setup
+    )
+    differences = planner.find_differences(plans, baseline)
+    return replace(comparison, fixed_settings=fixed_settings, differences=differences, notes=notes)
+
+
+def list_fixed_settings(scenario: Scenario) -> list[str]:
+    """Return, as ``KEY=VALUE``, a method's ranks and its counts of kept elements per message."""
+    data = scenario.to_dict()
+    fixed = []
+    for key, value in flatten_config({section: data[section] for section in (*BASELINE, "wire")}).items():
+        is_fixed = key.endswith((".rank", ".rank_max")) and value is not None
+        if isinstance(value, str) and (key.startswith("wire.") or key.endswith("codec")):
+            codec = get_cached_codec(value)
+            is_fixed = isinstance(codec, SparseCodec) and codec.k is not None and not getattr(codec, "chunk", None)
+        if is_fixed:
+            fixed.append(f"{key}={value}")
+    return fixed

@@ -1,0 +1,40 @@
+"""The devices and the network of a plan, as text."""
+
+from __future__ import annotations
+
+from simdist.network.builtin_topologies.sites import Sites
+from simdist.scenario import Scenario
+from simdist.scenario.link_rates import get_other_rate_settings
+from simdist.timing.compute.settings import ComputeSettings
+from simdist.units import format_rate, format_time
+
+
+def describe_devices(scenario: Scenario, separator: str) -> str:
+    """Name each distinct device, followed by its software or by ``separator`` and its MFU."""
+    compute = scenario.compute
+    distinct = list(map(compute.resolve_group, compute.groups)) or [compute]
+    return " and ".join(dict.fromkeys(_describe_device(own, separator) for own in distinct))
+
+
+def _describe_device(compute: ComputeSettings, separator: str) -> str:
+    speed = f"{separator} mfu {compute.mfu:g}"
+    if compute.operator_model is not None:
+        speed = f" with {compute.software} software"
+    return compute.device + speed + ("" if compute.scale is None else f" x {compute.scale:g}")
+
+
+def describe_network(scenario: Scenario) -> str:
+    """Describe the topology, its link rates and latency, and the collective algorithms."""
+    network = scenario.network
+    rate, delay = format_rate(network.bandwidth), format_time(network.latency)
+    inner = {key: value for key, value in get_other_rate_settings(network).items() if isinstance(value, float)}
+    if isinstance(network, Sites):
+        if network.server_bandwidths:
+            del inner["server_bandwidth"]
+        if network.bandwidths or network.uploads or network.latencies:
+            links = map(network.get_link, range(len(network.clusters(network.hosts_needed(scenario.workers)))))
+            each = (f"{format_rate(down)} down, {format_rate(up)} up, {format_time(lag)}" for down, up, lag in links)
+            rate, delay = f"({'; '.join(each)})", ""
+            inner.pop("upload", None)
+    rate = ", ".join([rate, *(f"{key} {format_rate(value)}" for key, value in inner.items())])
+    return ", ".join(filter(None, [network.topology, rate, delay, network.collectives, network.sharing]))

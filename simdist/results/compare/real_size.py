@@ -1,0 +1,290 @@
+"""What is fastest on a planned cluster, given each method's token multiplier, and whether that holds across its band.
+
+A time is the planned time per token, times the baseline's tokens, times the multiplier. No loss is predicted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from simdist.results.compare.conditions import Difference
+from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
+from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
+from simdist.results.compare.labels import join_words, quote_label, rate_label
+from simdist.results.compare.margins import Margin, export_margin, measure_margin
+from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
+from simdist.units import format_count
+
+#: The budget for which times are shown if the user gave none.
+DEFAULT_TOKENS = 100e9
+BAND_NOTE = (
+    f"A sensitivity band reaches from a method's multiplier, with its seeds' spread, to 1, and is widened by "
+    f"{BAND_WIDENING}× at both ends. It shows what a change of the multiplier with size would do, not how likely it is."
+)
+#: Parts of a range whose limits are within this factor are not listed separately.
+_SLIVER = 1.03
+
+
+class Choice(NamedTuple):
+    """A method's plan on all sites or on one.
+
+    Attributes:
+        method: the label of the method whose multiplier applies.
+        step_seconds: by ascending bandwidth in bit/s.
+        global_batch: the tokens per step.
+        settings: the overrides that planning chose, such as the layout.
+    """
+
+    method: str
+    step_seconds: TimeCurve
+    global_batch: int
+    is_one_site: bool = False
+    slow_link_bytes: float = 0.0
+    memory_bytes: float = 0.0
+    settings: Mapping[str, Any] = {}
+
+
+class Decider(NamedTuple):
+    """At ``bandwidth``, the fastest method beats ``rival`` if it needs under ``limit`` times the rival's tokens."""
+
+    rival: str
+    bandwidth: float
+    limit: float
+
+
+class Outcome(NamedTuple):
+    """What is fastest in a range at the given multipliers. Without a ``decider``, it wins across all bands."""
+
+    range: FastestRange
+    margin: Margin | None
+    decider: Decider | None
+
+
+@dataclass(frozen=True, eq=False)
+class RealSizeComparison:
+    """The times of several methods to the baseline's loss on a real model and cluster.
+
+    Attributes:
+        choices: the plans that fit in memory, by label.
+        multipliers: by method.
+        tokens: the baseline's training tokens, or its examples; ``unit`` says which.
+        bandwidth: the cluster's own, in bit/s.
+        setup: the model and cluster, as heading -> text.
+        measured_parameters: the size of the model on which multipliers were measured; None if it is unknown.
+        fixed_settings: method -> its settings that do not grow with the model, so that it cannot be called a winner.
+        differences: the conditions that planning could not make equal.
+        notes: caveats on the plans and the multipliers.
+    """
+
+    choices: Mapping[str, Choice]
+    multipliers: Mapping[str, TokenMultiplier]
+    model: str
+    parameters: int
+    tokens: float
+    unit: str
+    bandwidth: float
+    setup: Mapping[str, str] = field(default_factory=dict)
+    measured_parameters: int | None = None
+    fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    differences: Sequence[Difference] = ()
+    notes: Sequence[str] = ()
+
+    def scale_times(self, label: str, multiplier: float) -> dict[float, float]:
+        """Return a choice's seconds by bandwidth, if it needs ``multiplier`` times the baseline's tokens."""
+        choice = self.choices[label]
+        steps = multiplier * self.tokens / choice.global_batch
+        return {rate: steps * seconds for rate, seconds in choice.step_seconds.items()}
+
+    def get_multiplier(self, label: str) -> TokenMultiplier:
+        """Return the multiplier of a choice. One site shares that of its method."""
+        return self.multipliers[self.choices[label].method]
+
+    @cached_property
+    def time_curves(self) -> dict[str, TimeCurve]:
+        """Seconds by bandwidth of the methods that reach the loss, and of the fastest of them on one site."""
+        curves = self._scale_all(lambda label: self.get_multiplier(label).value)
+        alone = sorted(self._select(curves, is_one_site=True), key=lambda label: min(curves[label].values()))
+        return {label: curve for label, curve in curves.items() if label not in alone[1:]}
+
+    @cached_property
+    def ranges(self) -> list[FastestRange]:
+        """What is fastest in each range of bandwidth, at the given multipliers."""
+        return self._find_ranges(self.time_curves)
+
+    @cached_property
+    def outcomes(self) -> list[Outcome]:
+        """:attr:`ranges`, divided where the fastest choice starts or stops winning across the bands."""
+        return [
+            Outcome(part, measure_margin(self.time_curves, part.labels, part.low, part.high), decider)
+            for whole in self.ranges
+            for part, decider in self._divide(whole)
+        ]
+
+    def _scale_all(self, get_multiplier: Callable[[str], float]) -> dict[str, TimeCurve]:
+        values = {label: get_multiplier(label) for label in self.choices}
+        return {label: self.scale_times(label, value) for label, value in values.items() if math.isfinite(value)}
+
+    def _select(self, curves: Mapping[str, TimeCurve], is_one_site: bool) -> dict[str, TimeCurve]:
+        return {label: curve for label, curve in curves.items() if self.choices[label].is_one_site == is_one_site}
+
+    def _find_ranges(self, curves: Mapping[str, TimeCurve]) -> list[FastestRange]:
+        if len(curves) == 1:
+            [(label, curve)] = curves.items()
+            return [FastestRange(min(curve), max(curve), (label,), self.choices[label].is_one_site)]
+        return find_fastest_ranges(self._select(curves, is_one_site=False), self._select(curves, is_one_site=True))
+
+    def _divide(self, whole: FastestRange) -> Iterator[tuple[FastestRange, Decider | None]]:
+        """Find the ranges again with the leader's method at the top of its band, and all others at the bottom."""
+        leader = whole.labels[0]
+        method = self.choices[leader].method
+        rivals = [label for label, choice in self.choices.items() if choice.method != method]
+        worst = self._scale_all(lambda label: self.get_multiplier(label).band[label not in rivals])
+        # A band does not cover a compression ratio that changes with size, or a rival's upper bound.
+        unbounded = [label for label in rivals if self.get_multiplier(label).bound == "upper"]
+        if rivals and (method in self.fixed_settings or unbounded):
+            yield whole, self._find_decider(whole, unbounded or rivals, worst)
+            return
+        rest = whole
+        for won in self._find_ranges(worst):
+            if leader != won.labels[0] or min(won.high, rest.high) < _SLIVER * max(won.low, rest.low):
+                continue
+            if won.low > _SLIVER * rest.low:
+                before = replace(rest, high=won.low, end=won.start)
+                yield before, self._find_decider(before, rivals, worst)
+                rest = replace(rest, low=won.low, start=won.start)
+            if rest.high <= _SLIVER * won.high:
+                yield rest, None
+                return
+            yield replace(rest, high=won.high, end=won.end), None
+            rest = replace(rest, low=won.high, start=won.end)
+        yield rest, self._find_decider(rest, rivals, worst)
+
+    def _find_decider(
+        self, part: FastestRange, rivals: Collection[str], worst: Mapping[str, TimeCurve]
+    ) -> Decider | None:
+        """Return the closest of the rivals that can win within the bands, in the middle of a range."""
+        rate = float(f"{math.sqrt(part.low * part.high):.2g}")
+
+        def estimate(label: str, multiplier: float = 1.0) -> float:
+            return float(interpolate_seconds(self.scale_times(label, multiplier), [rate])[0])
+
+        def rank(label: str) -> tuple[bool, float]:
+            multiplier = self.get_multiplier(label)
+            is_beaten = interpolate_seconds(worst[label], [rate])[0] > interpolate_seconds(worst[leader], [rate])[0]
+            return bool(is_beaten), estimate(label, multiplier.limit or multiplier.value)
+
+        leader = part.labels[0]
+        rival = min(rivals, key=rank, default=None)
+        return None if rival is None else Decider(rival, rate, estimate(rival) / estimate(leader))
+
+    @property
+    def goal(self) -> str:
+        """What the times lead to, as a phrase."""
+        baseline = next(label for label, one in self.multipliers.items() if one.is_baseline)
+        return f"{quote_label(baseline)}'s loss after {format_count(self.tokens)} {self.unit}"
+
+    @property
+    def extrapolation(self) -> str:
+        """A sentence on how far the measured multipliers are carried; empty if their size is unknown."""
+        if not self.measured_parameters:
+            return ""
+        factor = float(f"{self.parameters / self.measured_parameters:.2g}")
+        size = format_count(self.measured_parameters)
+        return f"Multipliers were measured at {size} parameters, and {self.model} has {factor:,.10g} times as many."
+
+    @property
+    def condition_notes(self) -> list[str]:
+        """The sentences that precede the verdict: unequal conditions, and settings that do not scale."""
+        fixed = [
+            f"{quote_label(method)} has {', '.join(settings)}, which does not grow with the model. It compresses more "
+            "here than where its multiplier was measured, so its time is optimistic. Prefer a fraction, such as "
+            "optimizer.rank_fraction."
+            for method, settings in self.fixed_settings.items()
+        ]
+        return [*(difference.describe("--set") for difference in self.differences), *fixed]
+
+    def describe_outcome(self, outcome: Outcome) -> tuple[str, str]:
+        """Return the name of what is fastest, and whether it is the winner or which multiplier decides."""
+        leader = outcome.range.labels[0]
+        name = join_words([*map(self._name, outcome.range.labels)], "or", 3)
+        margin = f" It is {outcome.margin.describe()}." if outcome.margin else ""
+        if (decider := outcome.decider) is None:
+            return name, f"is the winner across the bands.{margin}"
+        own = self.get_multiplier(leader)
+        other = self.get_multiplier(decider.rival)
+        ratio = f"{(own.limit or own.value) / (other.limit or other.value):.3g}×"
+        if own.bound or other.bound:
+            ratio = f"{own.text} against {other.text}"
+        evidence = f"the study measured {ratio}"
+        if "given" in (own.source, other.source):
+            evidence = f"the given multipliers make that {ratio}"
+        elif self.measured_parameters:
+            evidence += f" at {format_count(self.measured_parameters)} parameters"
+        condition = f"it needs under {decider.limit:.3g}× the {self.unit} of {self._name(decider.rival)}"
+        return name, f"wins at {rate_label(decider.bandwidth)} if {condition}; {evidence}.{margin}"
+
+    def _name(self, label: str) -> str:
+        choice = self.choices[label]
+        return f"{quote_label(choice.method)} on one site alone" if choice.is_one_site else quote_label(label)
+
+    @property
+    def conclusion(self) -> str:
+        """The verdict as lines of text."""
+        width = max(len(one.range.span) for one in self.outcomes)
+        rows = [f"  {one.range.span:{width}}  {' '.join(self.describe_outcome(one))}" for one in self.outcomes]
+        lead = f"Fastest for {self.model} to {self.goal}, by bandwidth of the link between sites:"
+        return "\n".join(filter(None, [*self.condition_notes, lead, *rows, self.extrapolation, BAND_NOTE]))
+
+    def __repr__(self) -> str:
+        return self.conclusion
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the comparison as JSON data, in seconds and bit/s. What never reaches the loss has None."""
+        return {
+            "model": self.model,
+            "parameters": self.parameters,
+            "measured_parameters": self.measured_parameters,
+            "tokens": self.tokens,
+            "experiment": dict(self.setup),
+            "conclusion": self.conclusion,
+            "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
+            "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
+            "fastest": [
+                {
+                    "from": fastest.low,
+                    "to": fastest.high,
+                    "methods": [*fastest.labels],
+                    "from_bounds": [fastest.start.low, fastest.start.high] if fastest.start else None,
+                    **export_margin(margin),
+                    "wins_across_bands": decider is None,
+                    "decider": decider and decider._asdict(),
+                }
+                for fastest, margin, decider in self.outcomes
+            ],
+            "multipliers": {method: _export_multiplier(one) for method, one in self.multipliers.items()},
+            "plans": {label: self._export_choice(label) for label in self.choices},
+            "notices": [*self.notes],
+        }
+
+    def _export_choice(self, label: str) -> dict[str, Any]:
+        data = self.choices[label]._asdict()
+        steps = data.pop("step_seconds")
+        times = self.scale_times(label, self.get_multiplier(label).value)
+        curve = [{"bandwidth": rate, "step_seconds": steps[rate], "seconds": _finite(times[rate])} for rate in steps]
+        return {**data, "curve": curve}
+
+
+def _export_multiplier(multiplier: TokenMultiplier) -> dict[str, Any]:
+    return asdict(multiplier) | {
+        "value": _finite(multiplier.value),
+        "by_seed": {str(seed): _finite(value) for seed, value in multiplier.by_seed.items()},
+        "band": [*map(_finite, multiplier.band)],
+    }
+
+
+def _finite(value: float) -> float | None:
+    return value if math.isfinite(value) else None

@@ -1,0 +1,80 @@
+"""Time against bandwidth at real size, with each method's sensitivity band."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from simdist.results.compare.conditions import summarize_differences
+from simdist.results.compare.interpolation import interpolate_seconds
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.results.figures.fastest_ranges import shade_ranges
+from simdist.results.figures.footnote import add_footnote
+from simdist.results.figures.style import (
+    GRAY,
+    ONE_SITE_LINE,
+    LineStyle,
+    add_legend_above,
+    line_styles,
+    new_figure,
+    plain_number,
+    set_bandwidth_axis,
+    set_log_ticks,
+    with_style,
+    wrap_label,
+)
+from simdist.results.figures.time_vs_bandwidth import LINE_POINTS, NEAR_MISS_OPACITY
+from simdist.units import SECONDS_PER_DAY, format_count
+
+_BAND_OPACITY = 0.16
+#: The axis ends at this multiple of the longest time that is the fastest anywhere, so that the bands stay visible.
+_MAX_SLOWDOWN = 30
+
+
+def assign_choice_styles(comparison: RealSizeComparison) -> dict[str, LineStyle]:
+    """Return the style of each choice across sites."""
+    return line_styles([label for label, choice in comparison.choices.items() if not choice.is_one_site])
+
+
+@with_style
+def plot_real_size(comparison: RealSizeComparison) -> Figure:
+    """Draw the days to the baseline's loss against bandwidth (log-log), and shade where what is fastest."""
+    figure, [axes] = new_figure(4.5)
+    styles = assign_choice_styles(comparison)
+    rates = [*next(iter(comparison.choices.values())).step_seconds]
+    dense = np.union1d(np.geomspace(rates[0], rates[-1], LINE_POINTS), rates)
+    entries = []
+    lines = []
+    for label in dict.fromkeys([*styles, *comparison.time_curves]):
+        days = interpolate_seconds(comparison.scale_times(label, 1 / SECONDS_PER_DAY), dense)
+        multiplier = comparison.get_multiplier(label)
+        look = styles[label].keywords() | {"markevery": np.isin(dense, rates)} if label in styles else {**ONE_SITE_LINE}
+        low, high = multiplier.band
+        if math.isinf(high):
+            look["alpha"] = NEAR_MISS_OPACITY
+        else:
+            axes.fill_between(dense, low * days, high * days, color=look["color"], alpha=_BAND_OPACITY, linewidth=0)
+        lines.append((multiplier.limit or multiplier.value) * days)
+        [line] = axes.plot(dense, lines[-1], label=label, **look)
+        remark = ", does not scale" * (label in comparison.fixed_settings)
+        entries.append((line, f"{label} ({multiplier.text}{remark})" if label in styles else label))
+    bottom = axes.dataLim.y0 / 1.15
+    top = 1.15 * min(axes.dataLim.y1, max(_MAX_SLOWDOWN * np.min(lines, axis=0).max(), 2 * np.min(lines, axis=1).max()))
+    set_bandwidth_axis(axes, rates)
+    axes.set_xlabel("Bandwidth between sites (log scale)")
+    axes.set_yscale("log")
+    axes.set_ylim(bottom, top)
+    set_log_ticks(axes.yaxis, bottom, top, plain_number)
+    axes.set_ylabel(wrap_label(f"Planned days for {comparison.model} to {comparison.goal} (log scale)", 42))
+    shade_ranges(axes, comparison.ranges, styles)
+    add_legend_above(figure, [*entries, (Patch(color=GRAY, alpha=_BAND_OPACITY, linewidth=0), "sensitivity band")])
+    size = comparison.measured_parameters
+    origin = (
+        f"measured at {format_count(size)}, planned at {format_count(comparison.parameters)} parameters" if size else ""
+    )
+    parts = [f"in parentheses: token multipliers {origin}".strip(), summarize_differences(comparison.differences)]
+    add_footnote(axes, "; ".join(filter(None, parts)))
+    return figure

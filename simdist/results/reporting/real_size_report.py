@@ -1,0 +1,81 @@
+"""The table, figure and page of a comparison at real size."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from pathlib import Path
+
+from simdist.errors import InputError
+from simdist.results.compare.interpolation import interpolate_seconds
+from simdist.results.compare.labels import rate_label
+from simdist.results.compare.real_size import BAND_NOTE, RealSizeComparison
+from simdist.results.figures.fastest_ranges import get_range_color
+from simdist.results.figures.print_width import drawing_for_width, fit_to_width
+from simdist.results.figures.real_size import assign_choice_styles, plot_real_size
+from simdist.results.figures.report_figure import ReportFigure
+from simdist.results.io.atomic import write_text_atomically
+from simdist.results.reporting.html_report import choose_report_folder, claim_report_folder, embed_figure
+from simdist.results.reporting.template_loader import load_template
+from simdist.results.summary_tables.base import Cell, Table, format_short, size_text
+from simdist.units import SECONDS_PER_DAY
+
+FIGURE = "time_vs_bandwidth"
+#: The multiples of the cluster's bandwidth at which the table gives times.
+_TABLE_FACTORS = (0.1, 1.0, 10.0)
+
+
+def build_real_size_table(comparison: RealSizeComparison) -> Table:
+    """Tabulate each choice's multiplier, band and bytes, and its days at three bandwidths."""
+    rates = [factor * comparison.bandwidth for factor in _TABLE_FACTORS]
+    rows: list[list[Cell | str]] = []
+    for label, choice in comparison.choices.items():
+        multiplier = comparison.get_multiplier(label)
+        is_bound = math.isinf(multiplier.value)
+        low, high = multiplier.band
+        band = "–" if multiplier.is_baseline else f"from {low:.2f}" if is_bound else f"{low:.2f} to {high:.2f}"
+        curve = comparison.scale_times(label, (multiplier.limit or multiplier.value) / SECONDS_PER_DAY)
+        sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
+        days = [
+            Cell(sign + format_short(one), None if sign else one) for one in interpolate_seconds(curve, rates).tolist()
+        ]
+        factor = Cell(multiplier.text, None if sign else multiplier.value)
+        rows.append([label, factor, Cell(band), Cell(size_text(choice.slow_link_bytes), choice.slow_link_bytes), *days])
+    header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
+    return Table(
+        "real_size",
+        f"Token multipliers, slow-link bytes per step, and planned days for {comparison.model} to {comparison.goal}",
+        header,
+        rows,
+    )
+
+
+def choose_real_size_folder(paths: list[Path], out: Path | None, model: str) -> Path:
+    """Return ``out``, or a folder named after the model in that of the usual report. See ``choose_report_folder``."""
+    folder = out or choose_report_folder(paths, None) / model
+    if out is None and folder.is_symlink():
+        raise InputError(f"{folder} is a symlink, and its target would be overwritten; choose another --out")
+    return choose_report_folder(paths, folder)
+
+
+def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_width: float | None = None) -> Path:
+    """Write ``report.html`` and ``figures/`` to a folder, and return the page. Raise InputError if that fails."""
+    with drawing_for_width(figure_width):
+        figure = plot_real_size(comparison)
+    if figure_width is not None:
+        fit_to_width(figure, figure_width)
+    drawn = ReportFigure(FIGURE, "Time against bandwidth", BAND_NOTE, figure)
+    page = folder / "report.html"
+    try:
+        claim_report_folder(folder)
+        text = load_template("real_size.html.j2").render(
+            comparison=comparison,
+            drawn=drawn,
+            image=embed_figure(drawn, folder / "figures")["svg"],
+            table=build_real_size_table(comparison),
+            get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
+        )
+        write_text_atomically(page, text)
+    except OSError as error:
+        raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
+    return page

@@ -1,0 +1,253 @@
+"""A study's methods on a real model and cluster, and a ranking's rows with token multipliers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from simdist.errors import InputError, suggest
+from simdist.files.import_trust import UntrustedCodeError, block_scenario_imports
+from simdist.planner.candidates import BASELINE, CANDIDATES, OWN_METHOD, describe_pipeline
+from simdist.planner.model_argument import is_bare_model
+from simdist.planner.model_scenarios import vary_scenario
+from simdist.planner.ranking import Ranking
+from simdist.planner.real_size import compare_plans
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.conditions import MODEL, TUNING, is_declared
+from simdist.results.compare.grouping import select_method_settings
+from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.real_size import RealSizeComparison
+from simdist.results.compare.run_conditions import count_batches
+from simdist.results.compare.token_multipliers import (
+    TokenMultiplier,
+    choose_reference,
+    get_baseline,
+    measure_token_multipliers,
+)
+from simdist.results.compare.warnings import list_caveats
+from simdist.results.io.run_reader import Run
+from simdist.runs.site_specs import parse_link
+from simdist.runs.sites import SiteLayout
+from simdist.scenario import Scenario
+from simdist.units import format_count
+
+#: The settings that a method keeps at real size. The model and cluster supply the others.
+METHOD_KEYS = (*BASELINE, "clip_grad_norm", "clip_grad_scope", "privacy", "wire")
+#: Further settings in which a study's methods may differ, because the plans or the multipliers account for them.
+_ACCOUNTED_KEYS = ("steps", "accumulate", "workload.batch", "lr_schedule", "mesh.stages")
+#: The link between sites if none is given. Its rate is the middle of the bandwidths that are shown.
+DEFAULT_LINK = {"network.bandwidth": "1Gbit/s", "network.latency": "30ms"}
+
+
+def check_model(model: str) -> None:
+    """Raise InputError if ``model`` is a scenario, whose methods a study's would silently replace."""
+    if not is_bare_model(model):
+        raise InputError(
+            f"--model: got the scenario {model!r}; expected a preset, a Hugging Face model or FILE.py:FUNCTION"
+        )
+
+
+def complete_link(layout: SiteLayout, given: Collection[str]) -> SiteLayout:
+    """Return a layout of several sites with the parts of :data:`DEFAULT_LINK` that the user has not specified."""
+    if max(layout.sites or 1, len(layout.specs)) == 1 and layout.link is None:
+        return layout
+    known = {*given, *parse_link(layout.link)}
+    if known & {"network.bandwidths", "network.trace", "network.trace.path"}:
+        known.add("network.bandwidth")
+    parts = [layout.link, *(text for key, text in DEFAULT_LINK.items() if key not in known)]
+    return replace(layout, link=",".join(filter(None, parts)) or None)
+
+
+def compare_at_size(
+    study: Comparison, cluster: Scenario, given: Mapping[str, Any], tokens: float | None = None, trusted: bool = False
+) -> RealSizeComparison:
+    """Plan each plotted method of a study with its own settings, and weigh its time by its token multiplier.
+
+    Args:
+        cluster: the real model and cluster.
+        given: the overrides of ``cluster`` that the user has set.
+        tokens: the baseline's training tokens at real size.
+        trusted: whether to import the classes that the runs name. Their models and data are never loaded.
+
+    Raises:
+        InputError: if the multipliers cannot be measured, ``given`` would change a method, a method needs code that
+            is not trusted, or none can be planned.
+    """
+    if changed := [key for key in given if is_declared([key], BASELINE)]:
+        raise InputError(
+            f"{changed[0]}: got a setting of the methods, whose multipliers hold only for the study's own; expected "
+            "settings of the model and cluster: change the method in the study, and run that again"
+        )
+    multipliers = measure_token_multipliers(study)
+    runs = study.first_runs
+    batches = {label: batch or 1.0 for label, (batch, _) in count_batches(runs).items()}
+    smallest = min(batches.values())
+    methods = {label: _carry_settings(run, cluster, batches[label] / smallest) for label, run in runs.items()}
+    own = {"model": cluster.to_dict()["workload"], **given}
+    guard = nullcontext if trusted else partial(_require_trust, own)
+    with guard():  # fail before anything is planned
+        for changes in methods.values():
+            with suppress(InputError):
+                vary_scenario(cluster, changes)
+    with guard():
+        comparison = compare_plans(cluster, methods, multipliers, given, tokens)
+    settings = {label: select_method_settings(run.scenario) for label, run in runs.items()}
+    others = [
+        key for key in _list_differing(*settings.values()) if not is_declared([key], METHOD_KEYS + _ACCOUNTED_KEYS)
+    ]
+    notes = [f"The study's methods differ in {join_words(others, limit=4)}, which their plans do not."] * bool(others)
+    return _add_study(comparison, study, {label: label for label in runs}, cluster, notes)
+
+
+@contextmanager
+def _require_trust(asked: Mapping[str, Any]) -> Iterator[None]:
+    """Block the code that only the runs name, and raise UntrustedCodeError if there is any."""
+    with block_scenario_imports(asked) as gate:
+        yield
+    if gate.blocked:
+        raise UntrustedCodeError(
+            f"got methods whose plans would run {join_words(gate.blocked)}; expected --trust (in Python, trust=True): "
+            "review the code, and add the flag if you trust it"
+        )
+
+
+def _carry_settings(run: Run, cluster: Scenario, batch_factor: float) -> dict[str, Any]:
+    """Return the overrides that give ``cluster`` a run's method, at ``batch_factor`` times its global batch."""
+    settings = {key: run.scenario[key] for key in METHOD_KEYS if run.scenario.get(key) is not None}
+    settings |= {f"wire.{kind}": codec for kind, codec in settings.pop("wire", {}).items() if codec is not None}
+    if run.scenario.get("mesh", {}).get("stages", 1) > 1:
+        settings |= describe_pipeline(cluster)
+    return settings | {"accumulate": round(batch_factor * settings.get("accumulate", cluster.accumulate))}
+
+
+def weigh_ranking(
+    ranking: Ranking,
+    study: Comparison | None,
+    values: Mapping[str, float],
+    given: Collection[str] = (),
+    tokens: float | None = None,
+) -> RealSizeComparison:
+    """Compare the rows of a ranking that have a multiplier.
+
+    Args:
+        study: gives a row the multiplier of the method with its settings, or else of that with its label.
+        values: the user's multipliers by row, which take precedence. Without a study, they refer to AdamW.
+
+    Raises:
+        InputError: if a value is not positive, its label is no row, or no row has a method of the study.
+    """
+    adamw = CANDIDATES[0].label
+    rows = {row.candidate.label: row for row in ranking.methods if row is not ranking.one_site}
+    rows = {label: row for label, row in rows.items() if row.plan.global_batch == rows[adamw].plan.global_batch}
+    aliases = {label: adamw for label, row in rows.items() if row.candidate.exact and label != adamw}
+    methods = {label: dict(row.candidate.settings) for label, row in rows.items()}
+    if OWN_METHOD in methods:
+        methods[OWN_METHOD] = {key: getattr(ranking.scenario, key) for key in BASELINE} | methods[OWN_METHOD]
+    multipliers = {adamw: TokenMultiplier(1.0, is_baseline=True)}
+    matches: dict[str, str] = {}
+    notes = []
+    if study is not None:
+        measured = measure_token_multipliers(study)
+        for label in (label for label in rows if label not in aliases and label not in values):
+            scenario = ranking.scenario if label == OWN_METHOD else rows[label].plan.scenario
+            differing = {name: _compare_methods(run, scenario) for name, run in study.first_runs.items()}
+            equal = [name for name, keys in differing.items() if not keys]
+            if name := label if label in differing else next(iter(equal), None):
+                matches[label] = name
+                if differing[name]:
+                    keys = join_words(differing[name], limit=4)
+                    notes.append(f"The multiplier of {quote_label(label)} was measured with another {keys}.")
+        if not matches:
+            raise InputError(
+                f"--multiplier: got a study of {join_labels(measured)}; expected methods with the labels or settings "
+                f"of some rows: {', '.join(rows)}. `simdist report STUDY --model NAME` plans the study's own methods"
+            )
+        baseline = get_baseline(study).label
+        multipliers = {label: measured[name] for label, name in matches.items()}
+        if baseline not in matches.values():
+            multipliers[f"{baseline} of the study"] = measured[baseline]
+    known = [label for label in rows if label not in aliases and not (label == adamw and study is None)]
+    for label, value in values.items():
+        if label not in known:
+            raise InputError(f"--multiplier: got {label!r}; expected one of {', '.join(known)}.{suggest(label, known)}")
+        if not (isinstance(value, int | float) and 0 < value < math.inf):
+            raise InputError(f"--multiplier: got {value!r} for {label}; expected a positive number, such as 0.8")
+        multipliers[label] = TokenMultiplier(float(value))
+    rated = {label: settings for label, settings in methods.items() if aliases.get(label, label) in multipliers}
+    if unrated := [label for label in rows if label not in rated]:
+        notes.append(f"Without a multiplier, and so not compared: {'; '.join(unrated)}.")
+    comparison = compare_plans(ranking.scenario, rated, multipliers, given, tokens, aliases)
+    if study is None:
+        return replace(comparison, notes=[*notes, *comparison.notes])
+    return _add_study(comparison, study, matches, ranking.scenario, notes)
+
+
+def _compare_methods(run: Run, scenario: Scenario) -> list[str]:
+    """Return the untuned settings in which two methods differ. Casts, which a plan chooses, do not count."""
+    both = [select_method_settings(one) for one in (run.scenario, scenario.to_dict())]
+    casts = (None, "fp32", "bf16", "fp16")
+    return [
+        key
+        for key in _list_differing(*both)
+        if is_declared([key], METHOD_KEYS) and not all(one.get(key) in casts for one in both)
+    ]
+
+
+def _list_differing(*settings: Mapping[str, Any]) -> list[str]:
+    keys = dict.fromkeys(key for one in settings for key in one)
+    return [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
+
+
+def _add_study(
+    comparison: RealSizeComparison, study: Comparison, names: Mapping[str, str], cluster: Scenario, notes: Sequence[str]
+) -> RealSizeComparison:
+    """Add where the multipliers come from, and the caveats on them, given the study's name of each planned method."""
+    target, tokens = choose_reference(study)
+    baseline = get_baseline(study).runs[0]
+    parameters = baseline.summary.get("parameters")
+    amount = f"{format_count(tokens)} {baseline.summary.get('batch_unit', 'examples')}"
+    size = f" with {format_count(parameters)} parameters" if parameters else ""
+    source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
+    notes = [*notes, *(one.describe() for one in study.differences if one.condition in (MODEL, TUNING))]
+    if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
+        notes.append(
+            f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
+            "before their schedules end. Give the study budgets, such as [0.5, 1, 2], to use finished runs."
+        )
+    shared = {choice.method for choice in comparison.choices.values() if choice.is_one_site}
+    for label, name in names.items():
+        replicas = study.first_runs[name].scenario.get("mesh", {}).get("replicas", 1)
+        if label not in shared and replicas != cluster.mesh.replicas:
+            counts = f"mesh.replicas={replicas}, but the cluster has {cluster.mesh.replicas}"
+            notes.append(f"The multiplier of {quote_label(label)} was measured with {counts}.")
+    if not parameters:
+        notes.append(
+            "The runs do not record their number of parameters, so it is unknown how far size is extrapolated."
+        )
+    notes += [*study.notices(), *list_caveats(study.methods, study.shown, target, study.tunings), *comparison.notes]
+    setup = {**comparison.setup, "Multipliers": source}
+    return replace(comparison, setup=setup, measured_parameters=parameters, notes=[*dict.fromkeys(notes)])
+
+
+def read_multipliers(sources: Sequence[str]) -> tuple[list[Path], dict[str, float]]:
+    """Split the values of ``--multiplier`` into a study's folders and ``LABEL=X`` pairs.
+
+    Raises:
+        InputError: if a value is neither.
+    """
+    folders = [Path(text) for text in sources if Path(text).is_dir()]
+    values = {}
+    for text in (text for text in sources if Path(text) not in folders):
+        label, _, number = text.rpartition("=")
+        try:
+            values[label.strip()] = float(number)
+        except ValueError:
+            raise InputError(
+                f"--multiplier: got {text!r}; expected a study's folder, or LABEL=X as in Muon=0.8"
+            ) from None
+    return folders, values
