@@ -167,9 +167,7 @@ def rank_methods(
         InputError: as for :func:`plan`, which also describes the other arguments.
     """
     if tokens is not None and multipliers is None:
-        raise InputError(
-            f"tokens: got {tokens!r} without multipliers; expected both, or each plan's count_days(tokens)"
-        )
+        raise InputError(f"tokens: got {tokens!r} without multipliers; expected both, or a plan's count_days")
     fixed, layout = settings or {}, SiteLayout(sites, gpus_per_site, link, parse_cluster(cluster))
     points = _build_points(model, fixed, layout, parse_measured_step(measured, measured_on))
     ranked = ranking.rank_methods(_get_only_scenario(model, points), utilization, given=fixed)

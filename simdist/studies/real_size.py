@@ -29,7 +29,7 @@ from simdist.results.compare.token_multipliers import (
     get_baseline,
     measure_token_multipliers,
 )
-from simdist.results.compare.warnings import list_caveats
+from simdist.results.compare.warnings import list_caveats, list_compute_caveats
 from simdist.results.io.run_reader import Run
 from simdist.runs.site_specs import parse_link
 from simdist.runs.sites import SiteLayout
@@ -229,7 +229,9 @@ def _add_study(
         notes.append(
             "The runs do not record their number of parameters, so it is unknown how far size is extrapolated."
         )
-    notes += [*study.notices(), *list_caveats(study.methods, study.shown, target, study.tunings), *comparison.notes]
+    on_times = list_compute_caveats(study.shown_runs)  # the study's own times are not used
+    caveats = [one for one in list_caveats(study.methods, study.shown, target, study.tunings) if one not in on_times]
+    notes += [*study.notices(), *caveats, *comparison.notes]
     setup = {**comparison.setup, "Multipliers": source}
     return replace(comparison, setup=setup, measured_parameters=parameters, notes=[*dict.fromkeys(notes)])
 

@@ -175,7 +175,7 @@ class RealSizeComparison:
         def rank(label: str) -> tuple[bool, float]:
             multiplier = self.get_multiplier(label)
             is_beaten = interpolate_seconds(worst[label], [rate])[0] > interpolate_seconds(worst[leader], [rate])[0]
-            return bool(is_beaten), estimate(label, multiplier.limit or multiplier.value)
+            return bool(is_beaten), estimate(label, multiplier.shown)
 
         leader = part.labels[0]
         rival = min(rivals, key=rank, default=None)
@@ -199,13 +199,13 @@ class RealSizeComparison:
     @property
     def condition_notes(self) -> list[str]:
         """The sentences that precede the verdict: unequal conditions, and settings that do not scale."""
-        fixed = [
-            f"{quote_label(method)} has {', '.join(settings)}, which does not grow with the model. It compresses more "
-            "here than where its multiplier was measured, so its time is optimistic. Prefer a fraction, such as "
-            "optimizer.rank_fraction."
-            for method, settings in self.fixed_settings.items()
-        ]
-        return [*(difference.describe("--set") for difference in self.differences), *fixed]
+        notes = [difference.describe("--set") for difference in self.differences]
+        if fixed := [f"{', '.join(keys)} of {quote_label(method)}" for method, keys in self.fixed_settings.items()]:
+            notes.append(
+                f"Fixed sizes do not grow with the model: {'; '.join(fixed)}. They compress more here than where the "
+                "multiplier was measured, so the time is optimistic. Prefer a fraction, such as rank_fraction."
+            )
+        return notes
 
     def describe_outcome(self, outcome: Outcome) -> tuple[str, str]:
         """Return the name of what is fastest, and whether it is the winner or which multiplier decides."""
@@ -216,7 +216,7 @@ class RealSizeComparison:
             return name, f"is the winner across the bands.{margin}"
         own = self.get_multiplier(leader)
         other = self.get_multiplier(decider.rival)
-        ratio = f"{(own.limit or own.value) / (other.limit or other.value):.3g}×"
+        ratio = f"{own.shown / other.shown:.3g}×"
         if own.bound or other.bound:
             ratio = f"{own.text} against {other.text}"
         evidence = f"the study measured {ratio}"

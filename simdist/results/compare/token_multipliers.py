@@ -64,6 +64,11 @@ class TokenMultiplier:
         return min(values) / BAND_WIDENING, max(values) * BAND_WIDENING
 
     @property
+    def shown(self) -> float:
+        """The multiplier or its bound, which is finite."""
+        return self.limit or self.value
+
+    @property
     def text(self) -> str:
         """The multiplier or its bound, such as ``1.24×`` or ``over 2.00×``."""
         if self.bound is None:

@@ -185,7 +185,7 @@ def list_caveats(
     caveats = _list_script_caveats(shown, target) if _has_external_losses(shown) else []
     caveats += list_budget_caveats([run for method in shown for run in method.runs])
     caveats += list_privacy_caveats(shown)
-    caveats += _list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
+    caveats += list_compute_caveats([run for method in shown for run in method.runs]) if len(shown) > 1 else []
     if small := dict.fromkeys(filter(None, (quick_study_name(run.path) for method in methods for run in method.runs))):
         caveats.append(f"This is the quick form of a study ({', '.join(small)}); the ranking may change at full size.")
     if single := [modernize_label(label) for tuning in tunings for label in tuning.single_seed_methods]:
@@ -209,7 +209,7 @@ def list_caveats(
     return caveats
 
 
-def _list_compute_caveats(runs: Sequence[Run]) -> list[str]:
+def list_compute_caveats(runs: Sequence[Run]) -> list[str]:
     """Return how far the bandwidths in a comparison may be off, if its GPU times are estimates."""
     sections = (read_speed_settings(run.conditions.get("compute", {})) for run in runs)
     ranges = [find_compute_range(compute) for compute in sections if is_estimated(compute)]

@@ -29,7 +29,7 @@ from simdist.results.figures.style import (
 from simdist.results.figures.time_vs_bandwidth import LINE_POINTS, NEAR_MISS_OPACITY
 from simdist.units import SECONDS_PER_DAY, format_count
 
-_BAND_OPACITY = 0.16
+_BAND_OPACITY = 0.14
 #: The axis ends at this multiple of the longest time that is the fastest anywhere, so that the bands stay visible.
 _MAX_SLOWDOWN = 30
 
@@ -55,9 +55,9 @@ def plot_real_size(comparison: RealSizeComparison) -> Figure:
         low, high = multiplier.band
         if math.isinf(high):
             look["alpha"] = NEAR_MISS_OPACITY
-        else:
-            axes.fill_between(dense, low * days, high * days, color=look["color"], alpha=_BAND_OPACITY, linewidth=0)
-        lines.append((multiplier.limit or multiplier.value) * days)
+            high = multiplier.shown
+        axes.fill_between(dense, low * days, high * days, color=look["color"], alpha=_BAND_OPACITY, linewidth=0)
+        lines.append(multiplier.shown * days)
         [line] = axes.plot(dense, lines[-1], label=label, **look)
         remark = ", does not scale" * (label in comparison.fixed_settings)
         entries.append((line, f"{label} ({multiplier.text}{remark})" if label in styles else label))

@@ -34,7 +34,7 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
         is_bound = math.isinf(multiplier.value)
         low, high = multiplier.band
         band = "–" if multiplier.is_baseline else f"from {low:.2f}" if is_bound else f"{low:.2f} to {high:.2f}"
-        curve = comparison.scale_times(label, (multiplier.limit or multiplier.value) / SECONDS_PER_DAY)
+        curve = comparison.scale_times(label, multiplier.shown / SECONDS_PER_DAY)
         sign = {"lower": ">", "upper": "≤", None: ""}[multiplier.bound]
         days = [
             Cell(sign + format_short(one), None if sign else one) for one in interpolate_seconds(curve, rates).tolist()
@@ -42,12 +42,8 @@ def build_real_size_table(comparison: RealSizeComparison) -> Table:
         factor = Cell(multiplier.text, None if sign else multiplier.value)
         rows.append([label, factor, Cell(band), Cell(size_text(choice.slow_link_bytes), choice.slow_link_bytes), *days])
     header = ["method", "multiplier", "band", "bytes", *map(rate_label, rates)]
-    return Table(
-        "real_size",
-        f"Token multipliers, slow-link bytes per step, and planned days for {comparison.model} to {comparison.goal}",
-        header,
-        rows,
-    )
+    title = f"Token multipliers, slow-link bytes per step, and planned days to {comparison.goal}"
+    return Table("real_size", title, header, rows)
 
 
 def choose_real_size_folder(paths: list[Path], out: Path | None, model: str) -> Path:
