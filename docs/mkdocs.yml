@@ -35,6 +35,7 @@ nav:
       - docs/loss_curves.md
       - docs/plan.md
       - docs/studies.md
+      - docs/real_size.md
       - docs/compression.md
       - docs/write_a_method.md
       - docs/cluster.md

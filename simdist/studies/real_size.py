@@ -18,7 +18,7 @@ from simdist.planner.model_scenarios import vary_scenario
 from simdist.planner.ranking import Ranking
 from simdist.planner.real_size import compare_plans
 from simdist.results.compare.comparison import Comparison
-from simdist.results.compare.conditions import MODEL, TUNING, is_declared
+from simdist.results.compare.conditions import BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
@@ -143,7 +143,7 @@ def weigh_ranking(
     """
     adamw = CANDIDATES[0].label
     rows = {row.candidate.label: row for row in ranking.methods if row is not ranking.one_site}
-    rows = {label: row for label, row in rows.items() if row.plan.global_batch == rows[adamw].plan.global_batch}
+    rows = {label: row for label, row in rows.items() if not row.candidate.is_large_batch}
     aliases = {label: adamw for label, row in rows.items() if row.candidate.exact and label != adamw}
     methods = {label: dict(row.candidate.settings) for label, row in rows.items()}
     if OWN_METHOD in methods:
@@ -171,13 +171,8 @@ def weigh_ranking(
         multipliers = {label: measured[name] for label, name in matches.items()}
         if baseline not in matches.values():
             multipliers[f"{baseline} of the study"] = measured[baseline]
-    known = [label for label in rows if label not in aliases and not (label == adamw and study is None)]
-    for label, value in values.items():
-        if label not in known:
-            raise InputError(f"--multiplier: got {label!r}; expected one of {', '.join(known)}.{suggest(label, known)}")
-        if not (isinstance(value, int | float) and 0 < value < math.inf):
-            raise InputError(f"--multiplier: got {value!r} for {label}; expected a positive number, such as 0.8")
-        multipliers[label] = TokenMultiplier(float(value))
+    _check_values(values, [label for label in rows if label not in aliases and (study is not None or label != adamw)])
+    multipliers |= {label: TokenMultiplier(float(value)) for label, value in values.items()}
     rated = {label: settings for label, settings in methods.items() if aliases.get(label, label) in multipliers}
     if unrated := [label for label in rows if label not in rated]:
         notes.append(f"Without a multiplier, and so not compared: {'; '.join(unrated)}.")
@@ -185,6 +180,14 @@ def weigh_ranking(
     if study is None:
         return replace(comparison, notes=[*notes, *comparison.notes])
     return _add_study(comparison, study, matches, ranking.scenario, notes)
+
+
+def _check_values(values: Mapping[str, float], known: Sequence[str]) -> None:
+    for label, value in values.items():
+        if label not in known:
+            raise InputError(f"--multiplier: got {label!r}; expected one of {'; '.join(known)}.{suggest(label, known)}")
+        if not (isinstance(value, int | float) and 0 < value < math.inf):
+            raise InputError(f"--multiplier: got {value!r} for {label}; expected a positive number, such as 0.8")
 
 
 def _compare_methods(run: Run, scenario: Scenario) -> list[str]:
@@ -213,7 +216,7 @@ def _add_study(
     amount = f"{format_count(tokens)} {baseline.summary.get('batch_unit', 'examples')}"
     size = f" with {format_count(parameters)} parameters" if parameters else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
-    notes = [*notes, *(one.describe() for one in study.differences if one.condition in (MODEL, TUNING))]
+    notes = [*notes, *(one.describe() for one in study.differences if one.condition in (MODEL, BATCH, TUNING))]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
         notes.append(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
@@ -252,4 +255,5 @@ def read_multipliers(sources: Sequence[str]) -> tuple[list[Path], dict[str, floa
             raise InputError(
                 f"--multiplier: got {text!r}; expected a study's folder, or LABEL=X as in Muon=0.8"
             ) from None
+    _check_values(values, [*(one.label for one in CANDIDATES), OWN_METHOD])  # before the ranking, which takes a while
     return folders, values

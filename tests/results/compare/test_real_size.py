@@ -1,0 +1,87 @@
+"""A range has a winner only if it wins across the sensitivity bands; elsewhere the deciding multiplier is right."""
+
+import json
+import math
+import random
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from simdist.results.compare.interpolation import interpolate_seconds
+from simdist.results.compare.real_size import Choice, RealSizeComparison
+from simdist.results.compare.token_multipliers import TokenMultiplier
+
+RATES = [10.0**power for power in range(7, 12)]
+BASELINE = TokenMultiplier(1.0, is_baseline=True)
+
+
+def build(lines, multipliers, alone=None):
+    """Build a comparison from method -> (seconds of compute, bits per step), and method -> seconds on one site."""
+    curves = {label: {rate: fixed + bits / rate for rate in RATES} for label, (fixed, bits) in lines.items()}
+    choices = {label: Choice(label, curve, 10) for label, curve in curves.items()}
+    for method, seconds in (alone or {}).items():
+        choices[f"{method} alone"] = Choice(method, dict.fromkeys(RATES, seconds), 10, is_one_site=True)
+    return RealSizeComparison(choices, multipliers, "model", 10**9, 1000.0, "tokens", 1e9, measured_parameters=10**5)
+
+
+def list_verdicts(comparison):
+    return [(one.range.labels[0], one.decider and one.decider.rival) for one in comparison.outcomes]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_winners_and_deciding_multipliers_equal_a_direct_calculation(seed):
+    rng = random.Random(seed)
+    lines = {label: (rng.uniform(1, 3), 10 ** rng.uniform(7, 10)) for label in "ABC"}
+    multipliers = {"A": BASELINE} | {label: TokenMultiplier(rng.uniform(0.5, 2)) for label in "BC"}
+    comparison = build(lines, multipliers, {label: 2 * lines[label][0] for label in "AB"})
+    choices = comparison.choices
+
+    def step(label, rate):
+        return interpolate_seconds(choices[label].step_seconds, [rate])[0]
+
+    outcomes = comparison.outcomes
+    assert [one.range.low for one in outcomes] + [RATES[-1]] == [RATES[0]] + [one.range.high for one in outcomes]
+    for fastest, _, decider in outcomes:
+        leader = fastest.labels[0]
+        own = multipliers[choices[leader].method]
+        others = {
+            label: multipliers[one.method] for label, one in choices.items() if one.method != choices[leader].method
+        }
+        for rate in np.geomspace(fastest.low, fastest.high, 5)[1:-1]:
+            assert leader == min(choices, key=lambda one: step(one, rate) * multipliers[choices[one].method].value)
+            wins = all(step(leader, rate) * own.band[1] < step(one, rate) * x.band[0] for one, x in others.items())
+            assert wins == (decider is None)
+        if decider:
+            assert decider.limit * step(leader, decider.bandwidth) == pytest.approx(
+                step(decider.rival, decider.bandwidth)
+            )
+            assert decider.limit * others[decider.rival].band[0] < own.band[1]
+
+
+def test_a_method_on_one_site_shares_its_multiplier():
+    comparison = build({"A": (9, 1e9), "B": (1, 1e9)}, {"A": BASELINE, "B": TokenMultiplier(0.5)}, {"B": 2})
+    assert list_verdicts(comparison) == [("B alone", None), ("B", None)]
+    assert comparison.ranges[0].high == pytest.approx(1e9)
+
+
+def test_the_deciding_multiplier_is_stated_with_the_measured_one():
+    measured = TokenMultiplier(1.24, source="budgets")
+    comparison = build({"A": (1.3, 0), "B": (1, 0)}, {"A": BASELINE, "B": measured})
+    assert list_verdicts(comparison) == [("B", "A")]
+    assert all(part in comparison.conclusion for part in ("under 1.3×", "1.24× at 100k", "10,000 times"))
+    assert "confidence" not in comparison.conclusion
+
+
+def test_bounds_and_fixed_sizes_prevent_a_winner():
+    lines = {"A": (1, 0), "B": (9, 0)}
+    plain = build(lines, {"A": BASELINE, "B": TokenMultiplier(0.5)})
+    assert list_verdicts(plain) == [("A", None)]
+    assert list_verdicts(replace(plain, fixed_settings={"A": ["optimizer.rank=4"]})) == [("A", "B")]
+    upper = TokenMultiplier(0.5, bound="upper", limit=0.5)
+    assert list_verdicts(build(lines, {"A": BASELINE, "B": upper})) == [("A", "B")]
+    missed = build(
+        {"A": (9, 0), "B": (1, 0)}, {"A": BASELINE, "B": TokenMultiplier(math.inf, bound="lower", limit=2.0)}
+    )
+    assert list_verdicts(missed) == [("A", "B")]
+    assert json.loads(json.dumps(missed.to_dict(), allow_nan=False))["multipliers"]["B"]["value"] is None

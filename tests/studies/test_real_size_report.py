@@ -1,0 +1,194 @@
+"""A study's report at real size equals a hand calculation, and its methods get the plans of a ranking's rows."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import simdist
+from simdist.commands import plan_compare
+from simdist.commands.method_template import render_method
+from simdist.errors import InputError
+from simdist.files.import_trust import UntrustedCodeError
+from simdist.planner import candidates
+from simdist.planner.model_scenarios import build_plan_scenarios
+from simdist.planner.real_size import list_fixed_settings
+from simdist.results.figures.real_size import plot_real_size
+from simdist.runs.sites import SiteLayout
+from simdist.studies.real_size import complete_link
+from tests.runs.resumed_runs import call
+
+__all__ = ["call"]  # a fixture
+
+MODEL = "gpt2-124m"
+SMALL = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 256}
+CLUSTER = {"sites": 2, "gpus_per_site": 1, "link": "1Gbit/s,30ms"}
+OPTIONS = ["--sites=2", "--gpus-per-site=1", *(f"--set={key}={value}" for key, value in SMALL.items())]
+TOKENS = 1e9
+
+
+@pytest.fixture(scope="module")
+def study(tmp_path_factory):
+    """A study with budgets of AdamW, Muon, a compressed method at twice the batch, and the template's optimizer."""
+    folder = tmp_path_factory.mktemp("real_size")
+    (folder / "method.py").write_text(render_method("optimizer"))
+    base = {
+        "steps": 8,
+        "workload": {"name": "teacher", "rows": 6, "columns": 5},
+        "mesh": {"replicas": 2},
+        "optimizer": {"name": "adamw", "lr": 0.03},
+    }
+    methods = {
+        "AdamW": {},
+        "Muon": {"optimizer": {"name": "muon", "lr": 0.1}},
+        "Sparse": {"wire.grads": "topk(k=25)", "accumulate": 2},
+        "Mine": {"optimizer": {"name": f"{folder / 'method.py'}:MyOptimizer", "lr": 0.025}},
+    }
+    settings = simdist.StudySettings(base=base, methods=methods, seeds=(0,), budgets=(0.5, 1, 2))
+    return simdist.study(settings, out=folder / "study")
+
+
+@pytest.fixture(scope="module")
+def folder(study):
+    return study.folders[0].parents[1]
+
+
+@pytest.fixture(scope="module")
+def comparison(study):
+    return study.at_size(MODEL, SMALL, **CLUSTER, tokens=TOKENS)
+
+
+@pytest.fixture
+def few_rows(monkeypatch):
+    monkeypatch.setattr(candidates, "CANDIDATES", candidates.CANDIDATES[:2])
+    monkeypatch.setattr(candidates, "MAX_ACCUMULATE", 1)
+
+
+def count_tokens(study, label, goal):
+    """Interpolate the tokens at which a method's finished budgets have the loss ``goal``."""
+    summaries = sorted((run.summary for run in study[label]), key=lambda one: one["final_val_loss"])
+    tokens = [one["steps"] * one["global_batch"] for one in summaries]
+    return np.interp(goal, [one["final_val_loss"] for one in summaries], tokens, left=np.nan, right=np.nan)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("label", ["Muon", "Sparse", "Mine", "Mine, one site alone"])
+def test_times_equal_the_planned_steps_times_the_measured_tokens(study, comparison, label):
+    method = label.partition(",")[0]
+    [baseline] = [run.summary for run in study["AdamW"] if run.summary["steps"] == 8]
+    multiplier = count_tokens(study, method, baseline["final_val_loss"]) / (8 * baseline["global_batch"])
+    scenario = study[method][0].scenario
+    settings = {**SMALL, "optimizer": scenario.optimizer, "accumulate": scenario.accumulate, "wire.factors": "bf16"}
+    settings |= {"wire.grads": scenario.wire.grads or "bf16", **comparison.choices[label].settings}
+    cluster = {"sites": 1, "link": None} if label != method else {"link": "10Gbit/s,30ms"}
+    chosen = {key: value for key, value in settings.items() if not key.startswith(("network.", "compute."))}
+    plan = simdist.plan(MODEL, settings if label == method else chosen, **CLUSTER | cluster)
+    [point] = [one for one in comparison.to_dict()["plans"][label]["curve"] if one["bandwidth"] == 1e10]
+    assert point["seconds"] == pytest.approx(TOKENS * multiplier / plan.global_batch * plan.step_seconds, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_only_exact_methods_run_on_one_site_and_differences_are_stated(comparison):
+    assert [one.method for one in comparison.choices.values() if one.is_one_site] == ["AdamW", "Muon", "Mine"]
+    assert comparison.fixed_settings == {"Sparse": ["wire.grads=topk(k=25)"]}
+    assert "global batch" in [one.condition.name for one in comparison.differences]
+    assert comparison.choices["Sparse"].global_batch == 2 * comparison.choices["AdamW"].global_batch
+
+
+@pytest.mark.slow
+def test_the_figure_draws_each_time_within_its_band(comparison):
+    [axes] = plot_real_size(comparison).axes
+    [line] = [line for line in axes.lines if line.get_label() == "Muon"]
+    days = comparison.time_curves["Muon"][1e7] / 86400
+    multiplier = comparison.multipliers["Muon"]
+    assert line.get_xydata()[0] == pytest.approx([1e7, days])
+    corners = axes.collections[1].get_paths()[0].vertices
+    ends = np.unique(corners[corners[:, 0] == corners[0, 0], 1])
+    assert ends == pytest.approx(np.array(multiplier.band) * days / multiplier.value)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("few_rows")
+def test_methods_have_the_steps_of_the_same_rows_of_a_ranking(study, comparison):
+    ranking = simdist.rank_methods(MODEL, SMALL, **CLUSTER, multipliers=study, tokens=TOKENS)
+    rows = {row.candidate.label: row.plan.step_seconds for row in ranking.methods}
+    for label, row in (("AdamW", "AdamW"), ("Muon", "Muon"), ("AdamW, one site alone", "AdamW, one site")):
+        assert comparison.choices[label].step_seconds[1e9] == rows[row]
+    assert ranking.real_size.time_curves["Muon"] == comparison.time_curves["Muon"]
+    assert ranking.real_size.choices["AdamW, pipeline"].method == "AdamW"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("few_rows")
+def test_plan_weighs_its_rows_by_given_multipliers(call, monkeypatch):
+    monkeypatch.setattr(plan_compare, "write_real_size_report", lambda _, folder: folder / "report.html")
+    words = ["plan", MODEL, *OPTIONS, "--link=1Gbit/s,30ms", "--tokens=1B", "--json"]
+    status, printed, errors = call(*words, "--multiplier=Muon=0.5")
+    assert status == 0, errors
+    result = json.loads(printed)
+    [days] = [row["days"] for row in result["methods"] if row["method"] == "Muon"]
+    assert result["real_size"]["plans"]["Muon"]["curve"][4]["seconds"] == pytest.approx(0.5 * days * 86400)
+    for wrong in ("Moun=0.5", "Muon=0", "Muon"):
+        status, _, errors = call(*words, f"--multiplier={wrong}")
+        assert (status, "--multiplier" in errors) == (2, True)
+
+
+@pytest.mark.slow
+def test_the_command_loads_a_users_class_only_with_trust(call, folder, comparison):
+    words = ["report", folder, "--model", MODEL, *OPTIONS, "--tokens=1B"]
+    status, _, errors = call(*words)
+    assert (status, "--trust" in errors, "MyOptimizer" in errors) == (2, True, True)
+    with pytest.raises(UntrustedCodeError):
+        simdist.report(folder, model=MODEL, settings=SMALL, **CLUSTER)
+    status, printed, errors = call(*words, "--trust", "--json", "--csv=tables")
+    assert status == 0, errors
+    result = json.loads(printed)
+    assert result["conclusion"] == comparison.conclusion
+    assert Path(result["figure"]).parents[1] == Path(result["report"]).parent == folder / MODEL
+    page = Path(result["report"]).read_text()
+    assert all(one.range.span in page for one in comparison.outcomes)
+    assert "Mine" in Path("tables/real_size.csv").read_text()
+    assert len(simdist.load(folder)) == 12
+
+
+@pytest.mark.slow
+def test_settings_that_would_change_a_method_are_rejected(study):
+    with pytest.raises(InputError, match=r"optimizer\.lr"):
+        study.at_size(MODEL, {**SMALL, "optimizer.lr": 0.1}, **CLUSTER)
+
+
+@pytest.mark.parametrize("words", [["--tokens=1B"], ["--trust"], ["--model", MODEL, "--retime=network.latency=1ms"]])
+def test_options_that_would_be_ignored_are_rejected(call, words):
+    status, _, errors = call("report", "runs", *words)
+    assert (status, words[-1].partition("=")[0] in errors) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("layout", "given", "link"),
+    [
+        (SiteLayout(2), [], "1Gbit/s,30ms"),
+        (SiteLayout(2, link="5ms"), [], "5ms,1Gbit/s"),
+        (SiteLayout(2), ["network.bandwidth", "network.latency"], None),
+        (SiteLayout(1), [], None),
+    ],
+)
+def test_the_default_link_fills_only_what_is_missing(layout, given, link):
+    assert complete_link(layout, given).link == link
+
+
+@pytest.mark.parametrize(
+    ("settings", "fixed"),
+    [
+        ({"optimizer": {"name": "orth_dion", "rank": 4}}, ["optimizer.rank=4"]),
+        ({"optimizer": {"name": "orth_dion", "rank_fraction": 0.5}, "wire.grads": "topk(fraction=0.1)"}, []),
+        (
+            {"compression.replicas": {"name": "error_feedback", "codec": "topk(k=3)"}},
+            ["compression.replicas.codec=topk(k=3)"],
+        ),
+        ({"wire.grads": "topk(k=3,chunk=64)"}, []),
+    ],
+)
+def test_fixed_sizes_are_found(settings, fixed):
+    [scenario] = build_plan_scenarios(MODEL, settings, {}, SiteLayout(**CLUSTER)).values()
+    assert list_fixed_settings(scenario) == fixed
