@@ -12,7 +12,7 @@ from simdist.codecs.sparse import SparseCodec
 from simdist.errors import InputError
 from simdist.machine.gc_control import PLAN_THRESHOLD, disable_full_gc
 from simdist.planner.candidates import BASELINE, build_own_candidate, select_precision
-from simdist.planner.core import RunEstimate, SimulatorCache
+from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.equal_rows import EqualPlanner
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.model_scenarios import vary_scenario
@@ -23,6 +23,7 @@ from simdist.planner.retiming import find_slow_link
 from simdist.planner.setup_text import describe_devices, describe_network
 from simdist.planner.site_selection import plan_best_site
 from simdist.results.compare.labels import group_by_reason, join_labels
+from simdist.results.compare.link_use import CONNECTIONS_KEY
 from simdist.results.compare.real_size import DEFAULT_TOKENS, Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 from simdist.results.config_diff import flatten_config
@@ -60,6 +61,7 @@ def compare_plans(
     planner = EqualPlanner(LayoutSearch(base, given, simulators).plan_shared, simulators, given)
     baseline, _ = planner(base)  # as in a ranking, AdamW's connections are those that all methods get
     bandwidth, _ = find_slow_link(base)
+    has_slow_links = bool(plan(base, simulators).bottleneck_bytes_per_step) or base.network.has_own_links
     choices: dict[str, Choice] = {}
     plans: dict[str, RunEstimate] = {}
     left_out: dict[str, str] = {}
@@ -71,6 +73,8 @@ def compare_plans(
             return
         seconds = trace_step_seconds(estimate, simulators.get_shared(estimate.scenario))
         curve = {bandwidth * factor: seconds[factor] for factor in CURVE_FACTORS}
+        if connections := estimate.scenario.network.parallel_connections:  # they may matter only on other links
+            settings[CONNECTIONS_KEY] = connections
         sizes = estimate.bottleneck_bytes_per_step or 0.0, estimate.memory.reserved()
         choices[label] = Choice(method, curve, estimate.global_batch, alone, *sizes, settings)
         plans[label] = estimate
@@ -78,7 +82,9 @@ def compare_plans(
     for label, settings in methods.items():
         name = label
         try:
-            scenario = vary_scenario(base, settings)
+            scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
+            if scenario.schedule.timeless:  # the others depend on the order of messages, and allow no overlap
+                scenario = vary_scenario(base, settings)
             candidate = build_own_candidate(scenario, given)
             candidate, scenario, (estimate, fit) = plan_fastest_form(
                 candidate, override(scenario, candidate.settings), planner
@@ -87,7 +93,7 @@ def compare_plans(
             if multipliers[aliases.get(label, label)].source != "given" and (fixed := list_fixed_settings(scenario)):
                 fixed_settings[label] = fixed
             name = f"{label}, one site alone"
-            if label in aliases or not is_exact(scenario):
+            if label in aliases or not has_slow_links or not is_exact(scenario):
                 continue
             if site := plan_best_site(scenario, simulators, planner):
                 add_choice(name, label, site.plan, {**candidate.settings, **site.settings, **site.fit.settings}, True)
@@ -97,14 +103,19 @@ def compare_plans(
     notes = [f"Left out {join_labels(labels)}: {why}." for why, labels in group_by_reason(left_out).items()]
     if all(multipliers[choice.method].bound == "lower" for choice in choices.values()):
         raise InputError(" ".join(["got no method that reaches the baseline's loss and can be planned.", *notes]))
-    if baseline.bottleneck_bytes_per_step and not any(choice.is_one_site for choice in choices.values()):
+    if has_slow_links and not any(choice.is_one_site for choice in choices.values()):
         notes.append(
             "One site alone is not shown, and may be faster. It needs a synchronous method without compression."
         )
     if is_estimated(base.compute):
         low, high = find_compute_range(base.compute).crossover
         notes.append(f"GPU time is estimated, so crossovers may be at {low:.1f} to {high:.1f} times those shown.")
-    notes += list_baseline_notes(baseline, [*plans.values()])
+    shared = list_baseline_notes(baseline, [one for one in plans.values() if one.startup is None])
+    notes += shared
+    for label, estimate in ((label, plans[label]) for label in methods if label in plans):
+        notes += [f"{label}: {note}" for note in estimate.notes if note not in shared]
+        if estimate.startup is not None:
+            notes.append(f"{label}: times leave out that {estimate.startup.describe(estimate.scenario.workers)}")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
     setup = {

@@ -20,7 +20,7 @@ from simdist.planner.real_size import compare_plans
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.conditions import BATCH, MODEL, TUNING, is_declared
 from simdist.results.compare.grouping import select_method_settings
-from simdist.results.compare.labels import join_labels, join_words, quote_label
+from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
 from simdist.results.compare.token_multipliers import (
@@ -222,12 +222,18 @@ def _add_study(
             f"The multipliers of {join_labels(mid_run, limit=3)} are read from loss curves in the middle of runs, "
             "before their schedules end. Give the study budgets, such as [0.5, 1, 2], to use finished runs."
         )
-    shared = {choice.method for choice in comparison.choices.values() if choice.is_one_site}
-    for label, name in names.items():
-        replicas = study.first_runs[name].scenario.get("mesh", {}).get("replicas", 1)
-        if label not in shared and replicas != cluster.mesh.replicas:
-            counts = f"mesh.replicas={replicas}, but the cluster has {cluster.mesh.replicas}"
-            notes.append(f"The multiplier of {quote_label(label)} was measured with {counts}.")
+    exact = {choice.method for choice in comparison.choices.values() if choice.is_one_site}
+    replicas = {
+        label: str(study.first_runs[name].scenario.get("mesh", {}).get("replicas", 1))
+        for label, name in names.items()
+        if label in comparison.choices and label not in exact
+    }
+    for count, labels in group_by_reason(replicas).items():
+        if count != str(cluster.mesh.replicas):
+            notes.append(
+                f"The multipliers of {join_labels(labels)} were measured with mesh.replicas={count}, but the cluster "
+                f"has {cluster.mesh.replicas}."
+            )
     if not parameters:
         notes.append(
             "The runs do not record their number of parameters, so it is unknown how far size is extrapolated."

@@ -22,7 +22,7 @@ from tests.runs.resumed_runs import call
 __all__ = ["call"]  # a fixture
 
 MODEL = "gpt2-124m"
-SMALL = {"workload.depth": 1, "workload.vocabulary": 512, "workload.context": 256}
+SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 256}
 CLUSTER = {"sites": 2, "gpus_per_site": 1, "link": "1Gbit/s,30ms"}
 OPTIONS = ["--sites=2", "--gpus-per-site=1", *(f"--set={key}={value}" for key, value in SMALL.items())]
 TOKENS = 1e9
@@ -65,9 +65,13 @@ def few_rows(monkeypatch):
     monkeypatch.setattr(candidates, "MAX_ACCUMULATE", 1)
 
 
+def select(study, label):
+    return [run for run in study if run.settings["label"] == label]
+
+
 def count_tokens(study, label, goal):
     """Interpolate the tokens at which a method's finished budgets have the loss ``goal``."""
-    summaries = sorted((run.summary for run in study[label]), key=lambda one: one["final_val_loss"])
+    summaries = sorted((run.summary for run in select(study, label)), key=lambda one: one["final_val_loss"])
     tokens = [one["steps"] * one["global_batch"] for one in summaries]
     return np.interp(goal, [one["final_val_loss"] for one in summaries], tokens, left=np.nan, right=np.nan)
 
@@ -76,16 +80,15 @@ def count_tokens(study, label, goal):
 @pytest.mark.parametrize("label", ["Muon", "Sparse", "Mine", "Mine, one site alone"])
 def test_times_equal_the_planned_steps_times_the_measured_tokens(study, comparison, label):
     method = label.partition(",")[0]
-    [baseline] = [run.summary for run in study["AdamW"] if run.summary["steps"] == 8]
+    [baseline] = [run.summary for run in select(study, "AdamW") if run.summary["steps"] == 8]
     multiplier = count_tokens(study, method, baseline["final_val_loss"]) / (8 * baseline["global_batch"])
-    scenario = study[method][0].scenario
+    scenario = select(study, method)[0].scenario
     settings = {**SMALL, "optimizer": scenario.optimizer, "accumulate": scenario.accumulate, "wire.factors": "bf16"}
     settings |= {"wire.grads": scenario.wire.grads or "bf16", **comparison.choices[label].settings}
     cluster = {"sites": 1, "link": None} if label != method else {"link": "10Gbit/s,30ms"}
-    chosen = {key: value for key, value in settings.items() if not key.startswith(("network.", "compute."))}
-    plan = simdist.plan(MODEL, settings if label == method else chosen, **CLUSTER | cluster)
+    plan = simdist.plan(MODEL, settings, **CLUSTER | cluster)
     [point] = [one for one in comparison.to_dict()["plans"][label]["curve"] if one["bandwidth"] == 1e10]
-    assert point["seconds"] == pytest.approx(TOKENS * multiplier / plan.global_batch * plan.step_seconds, rel=1e-3)
+    assert point["seconds"] == pytest.approx(TOKENS * multiplier / plan.global_batch * plan.step_seconds, rel=1e-9)
 
 
 @pytest.mark.slow
@@ -156,6 +159,11 @@ def test_the_command_loads_a_users_class_only_with_trust(call, folder, compariso
 def test_settings_that_would_change_a_method_are_rejected(study):
     with pytest.raises(InputError, match=r"optimizer\.lr"):
         study.at_size(MODEL, {**SMALL, "optimizer.lr": 0.1}, **CLUSTER)
+
+
+@pytest.mark.slow
+def test_one_site_has_no_row_for_one_site_alone(study):
+    assert not any(one.is_one_site for one in study.at_size(MODEL, SMALL, sites=1, gpus_per_site=2).choices.values())
 
 
 @pytest.mark.parametrize("words", [["--tokens=1B"], ["--trust"], ["--model", MODEL, "--retime=network.latency=1ms"]])

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from simdist.results.compare.conditions import Difference
 from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ranges
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
-from simdist.results.compare.labels import join_words, quote_label, rate_label
+from simdist.results.compare.labels import quote_label, rate_label
 from simdist.results.compare.margins import Margin, export_margin, measure_margin
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
 from simdist.units import format_count
@@ -210,10 +210,9 @@ class RealSizeComparison:
     def describe_outcome(self, outcome: Outcome) -> tuple[str, str]:
         """Return the name of what is fastest, and whether it is the winner or which multiplier decides."""
         leader = outcome.range.labels[0]
-        name = join_words([*map(self._name, outcome.range.labels)], "or", 3)
         margin = f" It is {outcome.margin.describe()}." if outcome.margin else ""
         if (decider := outcome.decider) is None:
-            return name, f"is the winner across the bands.{margin}"
+            return self._name(leader), f"is the winner across the bands.{margin}"
         own = self.get_multiplier(leader)
         other = self.get_multiplier(decider.rival)
         ratio = f"{own.shown / other.shown:.3g}×"
@@ -225,7 +224,7 @@ class RealSizeComparison:
         elif self.measured_parameters:
             evidence += f" at {format_count(self.measured_parameters)} parameters"
         condition = f"it needs under {decider.limit:.3g}× the {self.unit} of {self._name(decider.rival)}"
-        return name, f"wins at {rate_label(decider.bandwidth)} if {condition}; {evidence}.{margin}"
+        return self._name(leader), f"wins at {rate_label(decider.bandwidth)} if {condition}; {evidence}.{margin}"
 
     def _name(self, label: str) -> str:
         choice = self.choices[label]

@@ -13,7 +13,7 @@ from simdist.results.compare.real_size import Choice, RealSizeComparison
 from simdist.results.compare.token_multipliers import TokenMultiplier
 
 RATES = [10.0**power for power in range(7, 12)]
-BASELINE = TokenMultiplier(1.0, is_baseline=True)
+BASELINE = TokenMultiplier(1.0, source="budgets", is_baseline=True)
 
 
 def build(lines, multipliers, alone=None):
