@@ -83,7 +83,7 @@ def compare_plans(
         name = label
         try:
             scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
-            if scenario.schedule.timeless:  # the others depend on the order of messages, and allow no overlap
+            if scenario.schedule.timeless:  # for the others, the plan's error is to the point, and that on overlap is not
                 scenario = vary_scenario(base, settings)
             candidate = build_own_candidate(scenario, given)
             candidate, scenario, (estimate, fit) = plan_fastest_form(
@@ -115,7 +115,7 @@ def compare_plans(
     for label, estimate in ((label, plans[label]) for label in methods if label in plans):
         notes += [f"{label}: {note}" for note in estimate.notes if note not in shared]
         if estimate.startup is not None:
-            notes.append(f"{label}: times leave out that {estimate.startup.describe(estimate.scenario.workers)}")
+            notes.append(f"{label}: the times leave out a start-up of {len(estimate.startup.ends):,} steps.")
     unit = baseline.counted[1]
     sizes = f"{format_count(baseline.parameters)} parameters, {baseline.global_batch:,} {unit} per step"
     setup = {
