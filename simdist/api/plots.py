@@ -131,6 +131,10 @@ class Plots:
         """Plot the fastest method, or one site alone, for each target loss and bandwidth."""
         return self._draw("best_method", ax, self._compare_at(None))
 
+    def multiplier_vs_rungs(self, ax: Axes | None = None) -> Axes:
+        """Plot each method's token multiplier against the rungs of a study, or the model sizes of a sweep."""
+        return self._draw("multiplier_vs_rungs", ax, self._compare_at(None))
+
     def _draw(self, name: str, ax: Axes | None, comparison: Comparison | None = None) -> Axes:
         # matplotlib is slow to import
         from simdist.results.figures.comparison import FIGURE_BUILDERS, write_footnote

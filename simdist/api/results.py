@@ -267,7 +267,8 @@ class Study(Sequence[Run]):
 
         The columns are ``from`` and ``to`` (bit/s), ``method`` and ``target``. The method may be one on one site alone,
         and methods that tie have a row each. ``lead`` is its largest speedup in the range over the next best,
-        ``runner_up``. The ``challenger`` would win the range with ``byte_factor`` times fewer bytes.
+        ``runner_up``. The ``challenger`` would win the range with ``byte_factor`` times fewer bytes. Runs of several
+        sizes or rungs are concluded separately, and a column ``rung`` names them.
 
         Args:
             target: a loss, or a metric as in ``"accuracy=0.9"``. Defaults to the target of a report.

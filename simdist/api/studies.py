@@ -135,13 +135,14 @@ def study(
         parallel, track, progress, ray_address, trust: see :func:`simdist.sweep`.
 
     Returns:
-        The final runs at every token budget, without the tuning trials.
+        The final runs at every rung and token budget, without the tuning trials.
 
     Raises:
         InputError: if the study is invalid. Nothing has been trained in that case.
         RunError: if a run fails for a reason other than divergence. Repeat the call to resume.
     """
-    from simdist.studies.study import run_study
+    from simdist.studies.preflight import format_estimate
+    from simdist.studies.study import get_run_folder, run_study
     from simdist.tracking.exporter import Exporter
 
     placement = SiteOptions.parse(sites, gpus_per_site, link, cluster)
@@ -157,7 +158,13 @@ def study(
         publish = Exporter(track, board.warn_once)
         with choose_output_folder(existing_folder if out is None else out, resolved.name) as folder:
             outcomes = run_study(
-                resolved, folder, parallel=parallel, ray_address=ray_address, board=board, publish=publish
+                resolved,
+                folder,
+                parallel=parallel,
+                ray_address=ray_address,
+                board=board,
+                publish=publish,
+                begins=lambda estimate: board.print_line(format_estimate(estimate, len(resolved.methods), parallel)),
             )
-    records = [read_run(folder / "runs" / outcome.point.name) for outcome in outcomes]
+    records = [read_run(get_run_folder(resolved, folder) / outcome.point.name) for outcome in outcomes]
     return Study([Run(record, asked=True, retime=resolved.networks) for record in records])

@@ -16,6 +16,7 @@ from simdist.results.compare.margins import Margin, export_margin
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import list_winners
 from simdist.results.io.run_reader import Run, align_runs
+from simdist.results.summary_tables.ladder import export_by_rung
 from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.run_simulator import RunSimulator
 
@@ -55,15 +56,18 @@ def tabulate_target_times(
 
 def tabulate_fastest(comparison: Comparison) -> DataFrame:
     """Return the table of :meth:`simdist.Study.fastest`."""
+    columns = ["from", "to", "method", "target", *Margin._fields, *(["rung"] if comparison.rungs else [])]
+    return frame_from_rows(export_by_rung(comparison, _list_fastest)).reindex(columns=columns)
+
+
+def _list_fastest(comparison: Comparison) -> list[dict[str, Any]]:
     target = _check_comparison(comparison).target
-    return frame_from_rows(
-        [
-            {"from": fastest.low, "to": fastest.high, "method": label, "target": float(target.value)}
-            | export_margin(comparison.measure_margin(fastest))
-            for fastest in list_winners(comparison)
-            for label in fastest.labels
-        ]
-    ).reindex(columns=["from", "to", "method", "target", *Margin._fields])
+    return [
+        {"from": fastest.low, "to": fastest.high, "method": label, "target": float(target.value)}
+        | export_margin(comparison.measure_margin(fastest))
+        for fastest in list_winners(comparison)
+        for label in fastest.labels
+    ]
 
 
 def _check_comparison(comparison: Comparison) -> Comparison:

@@ -23,6 +23,7 @@ from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.loading import load, parse_set, read_data
 from simdist.studies.budgets import list_budget_notes
 from simdist.studies.loading import apply_quick_overrides, load_definitions
+from simdist.studies.rungs import expand_rungs
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.validation import check_study
 from simdist.workloads.data.record_batches import RecordBatches
@@ -168,7 +169,12 @@ def check_and_format_study(study: StudySettings) -> str:
     networks = [f"{key}={','.join(map(value_label, values))}" for key, values in study.networks.items()]
     lines.append(f"#   retimed over: {' x '.join(networks) or 'nothing (base network only)'}")
     lines.append(f"#   target: {'chosen by the report' if study.target is None else f'loss {study.target:g}'}")
+    for rung in expand_rungs(study) if study.rungs else ():
+        check_study(rung.study)
+        lines += [f"#   rung {note}" for note in rung.notes]
     if study.quick:
-        check_study(apply_quick_overrides(study))
+        quick = apply_quick_overrides(study)
+        for reduced in [rung.study for rung in expand_rungs(quick)] if quick.rungs else [quick]:
+            check_study(reduced)
         lines.append("#   the --quick version is valid too")
     return study.to_yaml() + "\n".join(lines)

@@ -30,6 +30,7 @@ from simdist.results.reporting.html_report import (
 from simdist.results.summary_tables.base import Table
 from simdist.results.summary_tables.bottlenecks import describe_bottlenecks
 from simdist.results.summary_tables.budgets import build_loss_in_time_table
+from simdist.results.summary_tables.ladder import build_ladder_table
 from simdist.results.summary_tables.latex_summary import paper_table
 from simdist.results.summary_tables.sweep import build_sweep_tables
 from simdist.results.summary_tables.utilization import UtilizationTable
@@ -104,7 +105,8 @@ def report_command(
     if csv is not None:
         write_csv(all_tables, csv)
     if latex:
-        texts = [paper_table(comparison)] if selected is None else [table.latex() for table in selected]
+        default = build_ladder_table(comparison).latex() if comparison.rungs else paper_table(comparison)
+        texts = [default] if selected is None else [table.latex() for table in selected]
         others = f"\n% others: --table {','.join(table.name for table in all_tables)}" if selected is None else ""
         print(f"% \\usepackage{{booktabs}}{others}\n" + "\n\n".join(texts))
     elif selected is not None:
@@ -129,7 +131,11 @@ def split_keys(group_by: str | None) -> list[str] | None:
 def _print_caveats(comparison: Comparison, with_conditions: bool) -> None:
     """Print the notes, ``with_conditions`` if there is no conclusion that opens with those."""
     conditions = comparison.condition_notes if with_conditions else []
-    print_notes([*conditions, *comparison.notices(), *comparison.cautions])
+    caveats = [*conditions, *comparison.notices(), *comparison.cautions]
+    for rung, own in [*comparison.rungs.items()][:-1]:
+        others = (*(own.condition_notes if with_conditions else ()), *own.notices(), *own.cautions)
+        caveats += [f"At {rung.label}: {caveat}" for caveat in others if caveat not in caveats]
+    print_notes(caveats)
 
 
 def print_notes(notes: Sequence[str]) -> None:
@@ -161,6 +167,9 @@ def write_csv(found: Sequence[Table], folder: Path) -> None:
 def _print_summary(comparison: Comparison) -> None:
     lines = state_conclusion(comparison).splitlines()
     print(*(wrap(line, "    " * line.startswith(" ")) for line in lines), sep="\n", end="\n\n")
+    if comparison.rungs:
+        _show([build_ladder_table(comparison)])
+        print(f"\nAt {[*comparison.rungs][-1].label}:")
     print(format_headline_table(comparison, get_width()), end="\n\n")
     if bottlenecks := describe_bottlenecks(comparison):
         print(wrap(" ".join(bottlenecks)), end="\n\n")
@@ -187,7 +196,8 @@ def show_tables(found: Sequence[Table], below_the_first: str = "", show_signific
     for table in found:
         console.print(Text(f"\n{table.title}", "bold"))
         if table.name == "winners":  # sentences fit any width
-            for question, ahead, value, lead, decided in table.texts:
+            for question, ahead, value, lead, decided, *rung in table.texts:
+                question = ", at ".join([question, *rung])
                 significance = f"; significant: {decided}" if show_significance else ""
                 print(wrap(f"  {question}: {quote_label(ahead)}, {value}, {lead}{significance}", "    "))
         else:

@@ -8,9 +8,9 @@ from typing import Any
 
 from simdist.commands.report_command import report_command
 from simdist.named_config import to_plain_data
-from simdist.runs.sweep.progress import SweepProgress, format_time_left
+from simdist.runs.sweep.progress import SweepProgress
 from simdist.scenario import KINDS
-from simdist.studies.preflight import StudyEstimate
+from simdist.studies.preflight import format_estimate
 from simdist.studies.settings import StudySettings
 from simdist.studies.study import run_study
 from simdist.tracking.exporter import Exporter
@@ -40,15 +40,6 @@ def study_command(
     """
     folder = out or Path("runs") / study.name
     with SweepProgress(progress, apart=apart, brief=not verbose) as board:
-
-        def begins(outlook: StudyEstimate) -> None:
-            runs = " to ".join(dict.fromkeys(map(str, outlook.runs)))
-            duration = " to ".join(
-                dict.fromkeys(format_time_left(seconds / (parallel or 1)) for seconds in outlook.seconds)
-            )
-            several = f", {parallel} at a time" if parallel else ""
-            board.print_line(f"{len(study.methods)} methods, {runs} runs{several}: about {duration}")
-
         run_study(
             study,
             folder,
@@ -56,7 +47,7 @@ def study_command(
             ray_address=ray_address,
             board=board,
             publish=Exporter(track or (), board.warn_once),
-            begins=begins,
+            begins=lambda estimate: board.print_line(format_estimate(estimate, len(study.methods), parallel)),
         )
     print(f"Study folder: {folder}\n")
     trusted = to_plain_data(study, KINDS)

@@ -15,6 +15,8 @@ from simdist.errors import InputError
 
 #: Increase this when an earlier release would misread a new folder.
 FORMAT_VERSION = 5
+#: The folder of a study that holds its rungs, each of which is a study of its own.
+RUNGS_FOLDER = "rungs"
 
 
 class NewerFormatError(InputError):
@@ -42,10 +44,18 @@ def find_run_folders(folder: Path) -> list[Path]:
         "environment.json": [""],
         "sweep.yaml": ["[!.]*/"],
         "tuning.json": ["[!.]*/*/"],
-        "study.yaml": ["runs/[!.]*/", "tuning/[!.]*/*/"],
+        "study.yaml": [
+            f"{rung}{results}" for rung in ("", f"{RUNGS_FOLDER}/*/") for results in ("runs/[!.]*/", "tuning/[!.]*/*/")
+        ],
     }
     patterns = [pattern for mark, below in layouts.items() if (folder / mark).is_file() for pattern in below]
     return sorted(file.parent for one in patterns for file in folder.glob(f"{one}environment.json") if file.is_file())
+
+
+def find_ladder(folder: Path) -> Path | None:
+    """Return the folder of the study that has ``folder`` as a rung, if there is one."""
+    ladder = folder.parent.parent
+    return ladder if folder.parent.name == RUNGS_FOLDER and (ladder / "study.yaml").is_file() else None
 
 
 def check_folder(folder: Path) -> None:

@@ -28,6 +28,7 @@ from typing import Any
 
 from simdist.errors import InputError
 from simdist.files.entry_points import is_entry_point_for, list_entry_points
+from simdist.files.folder_format import find_ladder
 
 
 class UntrustedCodeError(InputError):
@@ -221,7 +222,8 @@ def _find_enclosing_folder(file: Path) -> Path:
         for parent in [*folder.parents][:_MAX_RUN_DEPTH]
         if any((parent / name).is_file() for name in _MULTI_RUN_MARKERS)
     ]
-    return enclosing[-1] if enclosing else folder
+    outermost = enclosing[-1] if enclosing else folder
+    return find_ladder(outermost) or outermost
 
 
 def _install_dirs() -> list[Path]:

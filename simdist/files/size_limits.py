@@ -35,7 +35,7 @@ MAX_TABLE_ROWS = 2_000_000
 _OUTPUTS = {
     "scenario.yaml": ("environment.json", "plan.json"),
     "sweep.yaml": ("plan.json", "*/scenario.yaml"),
-    "study.yaml": ("runs/sweep.yaml", "tuning/*/*/scenario.yaml"),
+    "study.yaml": ("runs/sweep.yaml", "tuning/*/*/scenario.yaml", "rungs/*/study.yaml"),
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,10 @@ from simdist.machine.gc_control import disable_full_gc
 from simdist.named_config import to_plain_data
 from simdist.results.compare.assumptions import format_changes, list_changes, split_request
 from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context
+from simdist.results.compare.rungs import split_rungs
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
-from simdist.results.io.run_reader import Run, find_runs
+from simdist.results.io.run_reader import Run, find_runs, find_unfinished, label_found_runs
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.alternatives import list_alternatives
@@ -45,6 +47,9 @@ def build_comparison(
 ) -> Comparison:
     """Compare the runs below ``paths`` with each other and with one site alone.
 
+    Runs with several rungs are compared per rung, unless ``by`` is given. The result is then the comparison of the
+    largest rung, with all of them in :attr:`Comparison.rungs`.
+
     Args:
         target, by: see :func:`simdist.results.compare.comparison.compare`.
         trusted: the settings, as plain data, with which this process has trained the runs. Only then may their own
@@ -57,30 +62,54 @@ def build_comparison(
     """
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
         runs = find_runs(paths)
-        simulator = RunSimulator()
-        kept = {*given, *retime, *(by or ())}
+        options: dict[str, Any] = {"retime": retime, "requested": requested, "given": given, "explained": explained}
+        compare = partial(_compare_rung, target=target, by=by, trusted=bool(trusted), **options)
+        rungs = {
+            rung: replace(compare(label_found_runs(rung.runs), [rung.folder] if rung.folder else paths), rung=rung)
+            for rung in (split_rungs(runs) if by is None else ())
+        }
+        if not rungs:
+            return compare(runs, paths)
+        return replace([*rungs.values()][-1], rungs=rungs, unfinished=find_unfinished(paths))
 
-        def compare_retimings(folders: Sequence[Path]) -> Comparison:
-            comparison = compare_alike(runs, target, by, folders, simulator, kept)
-            return refine_crossovers(_add_one_site(comparison, simulator, bool(trusted)), simulator)
 
-        first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
-        comparison = add_folder_context(compare_retimings(first), paths)
-        if not explained:
-            return comparison
-        if count_choices(comparison) < 2:
-            return add_bottlenecks(comparison)
-        tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
-        asked = [_describe_requested(comparison, other) for other in tested]
-        if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
-            obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
-            asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
-        usual = [
-            one
-            for one in list_alternatives(comparison, kept)
-            if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
-        ]
-        return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
+def _compare_rung(
+    runs: Sequence[Run],
+    paths: Sequence[Path],
+    *,
+    target: float | str | None,
+    by: Sequence[str] | None,
+    trusted: bool,
+    retime: Mapping[str, list[Any]],
+    requested: Sequence[Path],
+    given: Collection[str],
+    explained: bool,
+) -> Comparison:
+    """Compare ``runs``, which lie below ``paths``, in one race. The arguments are those of :func:`build_comparison`."""
+    simulator = RunSimulator()
+    kept = {*given, *retime, *(by or ())}
+
+    def compare_retimings(folders: Sequence[Path]) -> Comparison:
+        comparison = compare_alike(runs, target, by, folders, simulator, kept)
+        return refine_crossovers(_add_one_site(comparison, simulator, trusted), simulator)
+
+    first, *others = split_request(runs, list_retimed_folders(runs, retime) or requested) or [[]]
+    comparison = add_folder_context(compare_retimings(first), paths)
+    if not explained:
+        return comparison
+    if count_choices(comparison) < 2:
+        return add_bottlenecks(comparison)
+    tested = map(compare_retimings, others[:MAX_REQUESTED_ALTERNATIVES])
+    asked = [_describe_requested(comparison, other) for other in tested]
+    if omitted := len(others[MAX_REQUESTED_ALTERNATIVES:]):
+        obstacle = f"a report tests at most {MAX_REQUESTED_ALTERNATIVES}"
+        asked.append(Alternative(f"with {omitted} more of the requested settings", {}, None, obstacle))
+    usual = [
+        one
+        for one in list_alternatives(comparison, kept)
+        if not (one.changes and any(one.changes.items() <= other.changes.items() for other in asked))
+    ]
+    return replace(add_bottlenecks(comparison), alternatives=[*asked, *usual])
 
 
 def note_partial_settings(comparison: Comparison, changes: Mapping[str, Any]) -> Comparison:

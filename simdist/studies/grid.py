@@ -49,6 +49,22 @@ class TuningGrid:
         """Whether the values are numeric, so that the grid can be extended."""
         return _is_number(self.values[0]) and _is_number(self.values[-1])
 
+    def center_on(self, start: Any) -> TuningGrid:
+        """Return the grid of a search that begins at ``start``: that value and its neighbors, at this grid's ratios.
+
+        >>> TuningGrid((1.0, 2.0, 4.0), lambda value: True).center_on(7.0).values
+        (4.0, 7.0, 16.0)
+        """
+        if not (self.is_numeric and _is_number(start)):
+            return TuningGrid((start, *(value for value in self.values if value != start)), self.fits)
+        values = [*self.values]
+        while start <= values[1] and (lower := self.extrapolate(values[1], values[0])) is not None and start > 0:
+            values.insert(0, lower)
+        while start >= values[-2] and (upper := self.extrapolate(values[-2], values[-1])) is not None:
+            values.append(upper)
+        index = min(range(len(values)), key=lambda index: abs(values[index] - start) / (values[index] + start or 1))
+        return TuningGrid((*values[max(0, index - 1) : index], start, *values[index + 1 : index + 2]), self.fits)
+
     def extrapolate(self, inner: float, end: float) -> float | None:
         """Return the next value beyond ``end``, the grid's smallest or largest value, or None if none is valid.
 

@@ -13,7 +13,7 @@ from simdist.scenario.dotted_keys import check_disjoint_keys
 from simdist.scenario.validation_errors import validate_settings
 from simdist.studies.settings import StudySettings, TuningSettings
 
-_STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets")
+_STUDY_KEYS = ("name", "seeds", "target", "tuning", "networks", "budgets", "rungs")
 
 
 def override_study(

@@ -13,6 +13,7 @@ from simdist.results.io.schemas import read_steps
 from simdist.runs import runner
 from simdist.runs.observers import SweepObserver
 from simdist.runs.retime.runner import retime_run
+from simdist.runs.sweep.progress import format_time_left
 from simdist.scenario import Scenario
 from simdist.scenario.loading import override
 from simdist.studies.budgets import count_trained_steps
@@ -35,6 +36,21 @@ class StudyEstimate:
 
     runs: tuple[int, int]
     seconds: tuple[float, float]
+
+
+def add_estimates(estimates: Sequence[StudyEstimate]) -> StudyEstimate:
+    """Return the cost of running several studies."""
+    fewest, most = map(sum, zip(*(estimate.runs for estimate in estimates), strict=True))
+    shortest, longest = map(sum, zip(*(estimate.seconds for estimate in estimates), strict=True))
+    return StudyEstimate((fewest, most), (shortest, longest))
+
+
+def format_estimate(estimate: StudyEstimate, methods: int, parallel: int | None) -> str:
+    """Return the line that announces the runs of a study and their duration, ``parallel`` at a time."""
+    runs = " to ".join(dict.fromkeys(map(str, estimate.runs)))
+    duration = " to ".join(dict.fromkeys(format_time_left(seconds / (parallel or 1)) for seconds in estimate.seconds))
+    several = f", {parallel} at a time" if parallel else ""
+    return f"{methods} methods, {runs} runs{several}: about {duration}"
 
 
 def rehearse(study: StudySettings, methods: Sequence[Candidate]) -> StudyEstimate:

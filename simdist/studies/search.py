@@ -81,19 +81,23 @@ class CoordinateSearch:
         grids: the grid of each key, most important key first.
         seeds: the seeds on which each configuration is tried.
         trials: maximum number of configurations.
+        start: the values at which to begin. By default these are the middle of each numeric grid.
 
     Attributes:
         asked: the (trial, seed) pairs to run next; empty once the search has finished.
         result: the result, or None until the search has finished.
     """
 
-    def __init__(self, grids: Mapping[str, TuningGrid], seeds: Sequence[int], trials: int) -> None:
+    def __init__(
+        self, grids: Mapping[str, TuningGrid], seeds: Sequence[int], trials: int, start: Mapping[str, Any] = {}
+    ) -> None:
+        grids = {key: grid.center_on(start[key]) if key in start else grid for key, grid in grids.items()}
         self._grids = grids
         self._seeds = seeds
         self._budget = self._budget_left = trials
         self._axes = {key: list(grid.values) for key, grid in grids.items()}
         middle = {key: (len(grid.values) - 1) // 2 if grid.is_numeric else 0 for key, grid in grids.items()}
-        self._best = _Point({key: grids[key].values[index] for key, index in middle.items()})
+        self._best = _Point({key: start.get(key, grids[key].values[index]) for key, index in middle.items()})
         self._middle = dict(self._best)
         self._trials: dict[_Point, TuningTrial] = {}
         self._generator = self._run()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeAlias
 
-from pydantic import AfterValidator, Field, field_validator, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from simdist.files.yaml_io import dump_yaml
 from simdist.named_config import to_plain_data
@@ -39,6 +39,15 @@ def _reject_seed_key(values: dict[str, Any]) -> dict[str, Any]:
 Grids: TypeAlias = Annotated[Values, AfterValidator(_reject_seed_key)]
 
 
+def _zip_rungs(rungs: Any) -> Any:
+    """Convert the short form, which gives each key's values, to one mapping per rung."""
+    if not isinstance(rungs, Mapping):
+        return rungs
+    if not all(isinstance(row, list | tuple) for row in rungs.values()) or len({*map(len, rungs.values())}) > 1:
+        raise ValueError(f"got {dict(rungs)}; expected a list for each key, with one value per rung")
+    return [dict(zip(rungs, values, strict=True)) for values in zip(*rungs.values(), strict=True)]
+
+
 class TuningSettings(Settings):
     """Hyperparameter tuning by coordinate search (see :mod:`simdist.studies.search`).
 
@@ -49,6 +58,8 @@ class TuningSettings(Settings):
         seeds: the seeds on which each configuration is tried.
         trials: maximum number of configurations per method.
         metric: the entry of ``summary.json`` to minimize.
+        start: known good values for individual methods, by label. Their search begins there and tries only neighbors,
+            instead of whole grids. A study with ``rungs`` sets this for each rung but the first.
     """
 
     over: Grids = Field(default_factory=dict)
@@ -56,6 +67,14 @@ class TuningSettings(Settings):
     seeds: Seeds = (100, 101)
     trials: PositiveInt = 24
     metric: Metric = "final_val_loss"
+    start: dict[Label, dict[str, Any]] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_start(self) -> TuningSettings:
+        for label, values in self.start.items():
+            if untuned := sorted(values.keys() - self.grids(label).keys()):
+                raise ValueError(f"start: got {', '.join(untuned)} for {label!r}; expected keys that have a grid")
+        return self
 
     def grids(self, label: str) -> Mapping[str, list[Any]]:
         """Return the tuned keys of one method and their initial grids."""
@@ -79,6 +98,10 @@ class StudySettings(Settings):
         budgets: token budgets as multiples of each method's ``steps``, such as ``[0.25, 0.5, 1, 2]``. Each method is
             tuned at budget 1 and trained to the end of its schedule at every budget, and the report compares only final
             losses. With ``lr_schedule.decay_fraction``, the budgets share their constant-rate steps.
+        rungs: overrides under which the whole study is repeated, such as ``[{"workload.width": 32},
+            {"workload.width": 64}]``, or ``{"workload.width": [32, 64]}`` for short. Each rung keeps the tokens per
+            parameter and the global batch of ``base``, unless it sets ``steps`` or the batch. Its tuning starts from
+            the previous rung's best values.
     """
 
     name: FolderName = "study"
@@ -90,6 +113,7 @@ class StudySettings(Settings):
     target: PositiveFloat | None = None
     quick: dict[str, Any] = Field(default_factory=dict)
     budgets: tuple[PositiveFloat, ...] = ()
+    rungs: Annotated[tuple[dict[str, Any], ...], BeforeValidator(_zip_rungs)] = ()
 
     @field_validator("budgets")
     @classmethod
@@ -115,13 +139,15 @@ class StudySettings(Settings):
                 f"seeds: got {shared}, which tuning.seeds also contains; expected different seeds, because results on "
                 "the tuning seeds are optimistically biased"
             )
-        if unknown := self.tuning.methods.keys() - self.methods.keys():
-            known = ", ".join(self.methods)
-            raise ValueError(f"tuning.methods: got {', '.join(sorted(unknown))}; expected labels of methods: {known}")
-        if self.budgets and any("steps" in self.tuning.grids(label) for label in self.methods):
-            raise ValueError(
-                "budgets: got a tuning grid for 'steps', which budgets multiply; expected only one of them"
-            )
+        for key, labels in (("methods", self.tuning.methods), ("start", self.tuning.start)):
+            if unknown := labels.keys() - self.methods.keys():
+                known = ", ".join(self.methods)
+                raise ValueError(f"tuning.{key}: got {', '.join(sorted(unknown))}; expected labels of methods: {known}")
+        for key, values in (("budgets", self.budgets), ("rungs", self.rungs)):
+            if values and any("steps" in self.tuning.grids(label) for label in self.methods):
+                raise ValueError(
+                    f"{key}: got a tuning grid for 'steps', which {key} multiply; expected only one of them"
+                )
         return self
 
     @property

@@ -5,17 +5,20 @@ All results go into one folder, and repeating the call resumes an interrupted st
     study.yaml      the study's settings
     tuning/         all trials; tuning.json records the chosen settings
     runs/           the final runs at every token budget, as a sweep with its retimings
+    rungs/NAME/     in place of those two, the folder of each rung, which is a study of its own
 """
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, RunError
-from simdist.files.folder_format import find_run_folders
+from simdist.files.folder_format import RUNGS_FOLDER, find_run_folders
 from simdist.machine.signals import handle_signals
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, is_vacant
@@ -26,13 +29,24 @@ from simdist.runs.sweep.branching import make_branching_launcher
 from simdist.runs.sweep.failures import format_failures
 from simdist.runs.sweep.grid import use_existing_folder_names
 from simdist.runs.sweep.launcher import open_launcher
-from simdist.runs.sweep.runner import Point, PointOutcome, expand_sweep, is_point_finished, match_renamed, run_sweep
+from simdist.runs.sweep.runner import (
+    Launcher,
+    Point,
+    PointOutcome,
+    expand_sweep,
+    is_point_finished,
+    match_renamed,
+    open_sweep,
+    run_points,
+)
 from simdist.runs.user_code import watch_user_code
 from simdist.scenario import Scenario, Sweep
 from simdist.studies.budgets import expand_budgets, list_budget_notes
 from simdist.studies.early_stopping import DivergenceStopper
 from simdist.studies.loading import STUDY_FILE
-from simdist.studies.preflight import StudyEstimate, rehearse
+from simdist.studies.preflight import StudyEstimate, add_estimates, rehearse
+from simdist.studies.rung_folders import check_removed_rungs, continue_tuning, list_plain_results, move_plain_results
+from simdist.studies.rungs import expand_rungs, find_previous_rung
 from simdist.studies.settings import StudySettings, TuningSettings
 from simdist.studies.stale_results import check_existing_runs, check_existing_tuning, keep_other_study
 from simdist.studies.tuning import Candidate, build_candidates, tune
@@ -58,10 +72,10 @@ def run_study(
         parallel, ray_address: see :func:`simdist.runs.sweep.launcher.open_launcher`.
         board: receives progress updates.
         publish: called with the folder of each finished run, including trials.
-        begins: called with the cost estimate of a new study, after validation.
+        begins: called with the cost estimate of a new study or of its new rungs, after validation.
 
     Returns:
-        The outcomes of the final runs.
+        The outcomes of the final runs, whose names are relative to :func:`get_run_folder`.
 
     Raises:
         InputError: if the study is invalid. Nothing has been trained in that case.
@@ -69,44 +83,101 @@ def run_study(
     """
     board = board or SweepObserver()
     study = study.model_copy(update={"base": keep_stored_speeds(study.base, out, board.print_line)})
-    tuning = study.tuning or TuningSettings()
-    methods = check_study(study)
-    scenarios = [method.scenario for method in methods]
-    for note in list_budget_notes(scenarios, study.budgets):
+    rungs = expand_rungs(study) if study.rungs else []
+    studies = {out / RUNGS_FOLDER / rung.name: rung.study for rung in rungs} or {out: study}
+    methods = {folder: check_study(own) for folder, own in studies.items()}
+    scenarios = [method.scenario for own in methods.values() for method in own]
+    for note in [*(note for rung in rungs for note in rung.notes), *list_budget_notes(scenarios, study.budgets)]:
         board.print_line(note)
-    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out:
-        if is_vacant(out):
-            begins(rehearse(study, methods))
-        with claim_folder(out, "study", several=True) as claim:
-            # Check under the lock: another study may have written here during the dry run.
-            check_existing_runs(study, methods, out)
-            keep_other_study(study, methods, out / STUDY_FILE)
-            with claim.initializing():
-                write_text_atomically(out / STUDY_FILE, study.to_yaml())
-            results = {}
-            if any(method.search for method in methods):
-                # This reuses the Ray session opened above.
-                with open_launcher(
-                    scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper
-                ) as run_trials:
-                    final_steps = len(study.seeds) * sum(sum(method.budget_steps) for method in methods)
-                    results = tune(methods, tuning, out / "tuning", run_trials, board, publish, final_steps)
-            chosen = {label: item.chosen.changes for label, item in results.items()}
-            tuned_methods = {label: {**keys, **chosen.get(label, {})} for label, keys in study.methods.items()}
-            sweep = Sweep(name=study.name, base=study.base, methods=tuned_methods, over={"seed": list(study.seeds)})
-            points = use_existing_folder_names(expand_budgets(expand_sweep(sweep), study.budgets), out / "runs")
-            renamed = match_renamed(points, sweep, out / "runs")
-            stored = [renamed.get(point.name, point) for point in points]
-            _check_tuned_values(stored, out / "runs")
-            launch = make_branching_launcher(carry_out, stored) if study.budgets else carry_out
-            board.restart()
-            outcomes = run_sweep(
-                sweep, out / "runs", launch, board=board, publish=publish, or_diverged=True, points=points
-            )
-            _raise_on_failures(outcomes)
-            _retime_runs(
-                study, [out / "runs" / item.point.name for item in outcomes if item.summary["status"] == "done"], board
-            )
+    with open_launcher(scenarios, parallel=parallel, ray_address=ray_address) as carry_out, ExitStack() as stack:
+        # A study that had no rungs before has the results of its base rung at the top.
+        moved = [out / RUNGS_FOLDER / rung.name for rung in rungs if rung.is_base and list_plain_results(out)]
+        if new := [folder for folder in studies if folder not in moved and is_vacant(folder)]:
+            begins(add_estimates([rehearse(studies[folder], methods[folder]) for folder in new]))
+        claim = stack.enter_context(claim_folder(out, "study", several=True))
+        # Check under the lock: another study may have written here during the dry run.
+        check_removed_rungs(rungs, out)
+        for folder, own in studies.items():
+            check_existing_runs(own, methods[folder], out if folder in moved else folder)
+        for folder in moved:
+            move_plain_results(out, folder)
+            board.print_line(f"The finished runs are now those of the rung {folder}")
+        if not rungs:
+            keep_other_study(study, methods[out], out / STUDY_FILE)
+        with claim.initializing():
+            write_text_atomically(out / STUDY_FILE, study.to_yaml())
+        # This reuses the Ray session opened above.
+        tuner = open_launcher(scenarios, parallel=parallel, ray_address=ray_address, rule=DivergenceStopper)
+        run_trials = stack.enter_context(tuner)
+        outcomes = []
+        waiting = {}
+        for index, (folder, own) in enumerate(studies.items()):
+            if rungs:
+                board.print_line(f"Rung {folder.name}")
+                previous = find_previous_rung(rungs[index], rungs[:index])
+                own = continue_tuning(own, folder, previous and folder.with_name(previous.name))
+                methods[folder] = check_study(own)
+                with stack.enter_context(claim_folder(folder, "study", several=True)).initializing():
+                    write_text_atomically(folder / STUDY_FILE, own.to_yaml())
+            waiting[folder / "runs"] = _tune_methods(own, methods[folder], folder, run_trials, board, publish)
+            # A single process finishes each rung first. Several train the final runs of all rungs together.
+            if index == len(studies) - 1 or (ray_address is None and (parallel or 1) == 1):
+                outcomes += _train_final_runs(study, waiting, get_run_folder(study, out), carry_out, board, publish)
+                waiting = {}
+    return outcomes
+
+
+def get_run_folder(study: StudySettings, out: Path) -> Path:
+    """Return the folder in or below which a study stores its final runs."""
+    return out / (RUNGS_FOLDER if study.rungs else "runs")
+
+
+def _tune_methods(
+    study: StudySettings,
+    methods: Sequence[Candidate],
+    out: Path,
+    run_trials: Launcher,
+    board: SweepObserver,
+    publish: Callable[[Path], None],
+) -> Sweep:
+    """Tune the methods of a study without rungs, and return the sweep of its final runs at budget 1."""
+    results = {}
+    if any(method.search for method in methods):
+        final_steps = len(study.seeds) * sum(sum(method.budget_steps) for method in methods)
+        tuning = study.tuning or TuningSettings()
+        results = tune(methods, tuning, out / "tuning", run_trials, board, publish, final_steps)
+    chosen = {label: item.chosen.changes for label, item in results.items()}
+    tuned_methods = {label: {**keys, **chosen.get(label, {})} for label, keys in study.methods.items()}
+    return Sweep(name=study.name, base=study.base, methods=tuned_methods, over={"seed": list(study.seeds)})
+
+
+def _train_final_runs(
+    study: StudySettings,
+    sweeps: Mapping[Path, Sweep],
+    root: Path,
+    carry_out: Launcher,
+    board: SweepObserver,
+    publish: Callable[[Path], None],
+) -> list[PointOutcome]:
+    """Train and retime the ``sweeps``, given by their folders at or below ``root``, at every budget in one batch."""
+    all_points = []
+    finished = set()
+    callbacks = {}
+    board.restart()
+    with ExitStack() as stack:
+        for folder, sweep in sweeps.items():
+            points = use_existing_folder_names(expand_budgets(expand_sweep(sweep), study.budgets), folder)
+            renamed = match_renamed(points, sweep, folder)
+            _check_tuned_values([renamed.get(point.name, point) for point in points], folder)
+            opened = open_sweep(sweep, folder, board, publish, or_diverged=True, points=points)
+            points, ready, callbacks[folder] = stack.enter_context(opened)
+            prefix = folder.relative_to(root)
+            all_points += [replace(point, name=str(prefix / point.name)) for point in points]
+            finished |= {str(prefix / name) for name in ready}
+        launch = make_branching_launcher(carry_out, all_points) if study.budgets else carry_out
+        outcomes = run_points(all_points, finished, root, launch, board, lambda run: callbacks[run.parent](run))
+    _raise_on_failures(outcomes)
+    _retime_runs(study, [root / item.point.name for item in outcomes if item.summary["status"] == "done"], board)
     return outcomes
 
 

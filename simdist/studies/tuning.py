@@ -118,6 +118,8 @@ def build_candidates(
                     check_fits(override(scenario, {key: value}), units)
                 plain = [to_plain_data(value, KINDS) for value in values]
                 grids[key] = TuningGrid.from_values(key, plain, partial(_fits, scenario, units, key))
+            start = to_plain_data(tuning.start.get(label, {}), KINDS)
+            override(scenario, start)
         except InputError as error:
             raise InputError(f"method {label!r}: {error}") from None
         min_trials = 1 + sum(len(grid.values) - 1 for grid in grids.values())
@@ -126,9 +128,8 @@ def build_candidates(
                 f"trials: got {tuning.trials}, but the initial grids of {label!r} alone need {min_trials}; "
                 "expected more, so that the grids can be extended"
             )
-        result.append(
-            Candidate(label, scenario, CoordinateSearch(grids, tuning.seeds, tuning.trials) if grids else None)
-        )
+        search = CoordinateSearch(grids, tuning.seeds, tuning.trials, start) if grids else None
+        result.append(Candidate(label, scenario, search))
     return result
 
 

@@ -300,6 +300,10 @@ def study(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A Python file with study(), or its results.")],
     out: OUT = None,
     quick: Annotated[bool, typer.Option("--quick", help="Run the study's reduced version.")] = False,
+    rungs: Annotated[
+        list[str] | None,
+        typer.Option("--rungs", metavar="KEY=V1,V2,...", help="Repeat at each value, such as workload.width."),
+    ] = None,
     changes: SET = None,
     sites: SITES = None,
     gpus_per_site: GPUS_PER_SITE = None,
@@ -329,6 +333,8 @@ def study(
 
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = parse_set(collect_overrides(changes, engine))
+    if rungs:
+        overrides["rungs"] = parse_over(rungs, "--rungs")
     networks = parse_over(retime or [], "--retime")
     with _open_source(file, [overrides, networks, track], trust):
         resolved = override_study(load_study(file, quick=quick), overrides, placement, networks)

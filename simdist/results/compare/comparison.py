@@ -45,6 +45,7 @@ from simdist.results.compare.one_site import (
 )
 from simdist.results.compare.ranking import Ranking, Verdict, rank_methods
 from simdist.results.compare.run_conditions import find_run_differences
+from simdist.results.compare.rungs import Rung
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
     Timings,
@@ -124,6 +125,8 @@ class Comparison:
         alternatives: the other assumptions under which the conclusion was tested.
         bottlenecks: method -> name of the first and the last of :attr:`networks` -> what limits a step there.
         link_use: the overlap and the connections that the runs achieve, by folder, where their recordings were read.
+        rung: the rung to which the runs belong, if they are one of several.
+        rungs: the comparison of every rung, if this is the largest one and stands for all of them in a report.
     """
 
     runs: Sequence[Run]
@@ -142,6 +145,8 @@ class Comparison:
     alternatives: Sequence[Alternative] = ()
     bottlenecks: Mapping[str, Mapping[str, StepLimit]] = field(default_factory=dict)
     link_use: Mapping[Path, LinkUse] = field(default_factory=dict)
+    rung: Rung | None = None
+    rungs: Mapping[Rung, Comparison] = field(default_factory=dict)
 
     def vary_target(self, losses: Sequence[float]) -> Iterator[Comparison]:
         """Yield the comparison at each of ``losses``, which are values of the target's curve.

@@ -25,6 +25,7 @@ from simdist.results.figures.bytes import plot_bytes_by_purpose
 from simdist.results.figures.diagnostics import find_drift_columns, has_nu, plot_drift_vs_steps, plot_nu_vs_steps
 from simdist.results.figures.footnote import add_footnote
 from simdist.results.figures.heterogeneity import MAX_PANELS, has_replica_drift, plot_partitions, plot_replica_drift
+from simdist.results.figures.ladder import LADDER_FIGURE, draw_ladder
 from simdist.results.figures.loss import (
     plot_loss_in_time,
     plot_loss_vs_bytes,
@@ -107,9 +108,12 @@ def draw_selected(
 
 def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
     """Return where a figure's data come from, its unequal conditions, and what a winner's time assumes."""
+    if drawn.name == LADDER_FIGURE:
+        notes = (summarize_differences(own.differences) for own in comparison.rungs.values())
+        return "; ".join(filter(None, dict.fromkeys([comparison.origin, *notes])))
     unequal = summarize_differences(comparison.differences)
     assumptions = summarize_assumptions(comparison) if drawn.names_winner else unequal
-    return "; ".join(filter(None, [comparison.origin, assumptions]))
+    return "; ".join(filter(None, [comparison.rung and comparison.rung.label, comparison.origin, assumptions]))
 
 
 def _finish(figures: list[ReportFigure], comparison: Comparison, width: float | None) -> list[ReportFigure]:
@@ -334,6 +338,7 @@ def _loss_by_rank(comparison: Comparison) -> ReportFigure:
 
 #: the figures that need only the runs, in report order
 FIGURE_BUILDERS: dict[str, Callable[[Comparison], ReportFigure]] = {
+    LADDER_FIGURE: draw_ladder,
     "time_vs_bandwidth": draw_time_vs_bandwidth,
     "speedup_vs_bandwidth": draw_speedup,
     "nu_vs_rank": _nu_vs_rank,

@@ -315,7 +315,11 @@ def find_runs(paths: Sequence[Path]) -> list[Run]:
     for (_, parent), siblings in groupby(folders.values(), key=lambda one: (one[0], one[1].parent)):
         sort_key = sweep_sort_key(parent)
         runs += sorted([read_run(folder) for _, folder in siblings], key=lambda run: sort_key(run.scenario))
-    runs = align_runs(runs)
+    return label_found_runs(align_runs(runs))
+
+
+def label_found_runs(runs: Sequence[Run]) -> list[Run]:
+    """Label each run by what tells it from the others, and by its status if it stopped early."""
     names = label_runs([run.scenario for run in runs], [run.path.resolve().name for run in runs])
     return [
         replace(run, label=label if run.finished else f"{label} ({run.status})")

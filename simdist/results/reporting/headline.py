@@ -30,6 +30,7 @@ from simdist.results.summary_tables.base import (
     size_text,
 )
 from simdist.results.summary_tables.comparison import STEP_NOTE, Row, describe_one_site, to_target_cell
+from simdist.results.summary_tables.ladder import describe_order
 from simdist.results.summary_tables.privacy import add_epsilon_column
 
 _GAP = "  "
@@ -81,7 +82,12 @@ def build_conclusion(comparison: Comparison) -> Conclusion:
 
 
 def state_conclusion(comparison: Comparison) -> str:
-    """Return the conclusion as lines of text."""
+    """Return the conclusion as lines of text, which are indented below each rung if there are several."""
+    if comparison.rungs:
+        lines = [describe_order(comparison)]
+        for rung, own in comparison.rungs.items():
+            lines += [f"At {rung.label}:", textwrap.indent(state_conclusion(own), "  ")]
+        return "\n".join(lines)
     statements, ranges, robustness, notes = build_conclusion(comparison)
     width = max((len(fastest.span) for fastest, _, _ in ranges), default=0)
     rows = [f"  {fastest.span:{width}}  {name} {remark}".rstrip() for fastest, name, remark in ranges]

@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_command
+from simdist.files.folder_format import RUNGS_FOLDER
 from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
 from simdist.results.compare.labels import find_differing_settings, join_labels
 from simdist.results.compare.margins import export_margin
+from simdist.results.compare.rungs import Rung
 from simdist.results.compare.target_stops import choose_target_stops
 from simdist.results.compare.timings import list_bandwidths
 from simdist.results.compare.winners import winners_hold
@@ -55,6 +57,7 @@ from simdist.results.summary_tables.comparison import (
     winners_table,
 )
 from simdist.results.summary_tables.conditions import build_condition_table
+from simdist.results.summary_tables.ladder import build_ladder_table, describe_order, export_by_rung, stack_tables
 from simdist.results.summary_tables.partition import partition_table
 from simdist.results.summary_tables.runs import run_table
 from simdist.results.summary_tables.utilization import UtilizationTable
@@ -90,6 +93,8 @@ def write_report(
 ) -> Path:
     """Write ``report.html`` and ``figures/`` (including ``tables.md``) to a folder; return the report's path.
 
+    With several rungs, the page shows the largest, and links to those of the others in ``rungs/NAME``.
+
     Args:
         used: the plotted methods' compute utilization by bandwidth; None omits those tables and figures.
         figure_width: the width in inches at which the figures will be printed.
@@ -98,6 +103,8 @@ def write_report(
         InputError: if the folder cannot be written.
     """
     used = used or UtilizationTable([], {})
+    for rung, own in [*comparison.rungs.items()][:-1]:
+        write_report(own, _choose_rung_folder(rung, folder), None, figure_width)
     figures = draw_all(comparison, used, figure_width)
     page = folder / "report.html"
     try:
@@ -113,6 +120,13 @@ def write_report(
     except OSError as error:
         raise InputError(f"cannot write the report to {folder}: {error}; choose another folder with --out") from error
     return page
+
+
+def _choose_rung_folder(rung: Rung, folder: Path) -> Path:
+    own = folder / RUNGS_FOLDER / rung.name
+    if own.is_symlink() or own.parent.is_symlink():  # a folder from someone else could link to the user's files
+        raise InputError(f"{own} is behind a symlink, and its target would be overwritten; choose another --out")
+    return choose_report_folder([], own)
 
 
 def _match_figure_files(figures: Sequence[ReportFigure], comparison: Comparison, folder: Path) -> None:
@@ -185,7 +199,14 @@ def build_tables(comparison: Comparison, used: UtilizationTable | None = None) -
 
 
 def build_exported_tables(comparison: Comparison, used: UtilizationTable | None = None) -> list[Table]:
-    """Return :func:`build_tables`, and ``times`` under its second name if the target is a shared loss."""
+    """Return :func:`build_tables`, and ``times`` under its second name if the target is a shared loss.
+
+    With several rungs, each table has the rows of all of them. Only the largest has those of ``used``.
+    """
+    if comparison.rungs:
+        own_used = {comparison.rung: used}
+        by_rung = {rung: build_exported_tables(own, own_used.get(rung)) for rung, own in comparison.rungs.items()}
+        return [build_ladder_table(comparison), *stack_tables(by_rung)]
     tables = build_tables(comparison, used)
     shared = [replace(one, name="shared_times") for one in tables if one.name == "times" and comparison.baseline_target]
     return [*tables, *shared]
@@ -199,12 +220,14 @@ def shorten_table(table: Table, comparison: Comparison) -> Table:
 def build_report_data(comparison: Comparison, used: UtilizationTable | None = None) -> dict[str, Any]:
     """Return the report as JSON data: the experiment, conclusion, warnings, target and all tables by name."""
     target = comparison.target
+    rungs = comparison.rungs
     records = {table.name: table.records() for table in build_exported_tables(comparison, used)}
     return {
         "experiment": describe_experiment(comparison),
         "conclusion": state_conclusion(comparison),
-        "unequal_conditions": [difference.to_dict() for difference in comparison.differences],
-        "fastest": _export_ranges(comparison),
+        "unequal_conditions": export_by_rung(comparison, lambda own: [one.to_dict() for one in own.differences]),
+        "fastest": export_by_rung(comparison, _export_ranges),
+        **({"rungs": {rung.label: build_report_data(own) for rung, own in rungs.items()}} if rungs else {}),
         "alternatives": [_export_alternative(comparison, one) for one in comparison.alternatives],
         "bottleneck": {
             label: {name: limit.to_dict() for name, limit in by_network.items()}
@@ -279,6 +302,8 @@ def _render(
     targets = {**build_target_data(stops), "start": losses.index(comparison.target.loss)} if stops else None
     return load_template("report.html.j2").render(
         title=_title(comparison),
+        ladder=comparison.rungs and build_ladder_table(comparison),
+        describe_order=describe_order,
         experiment=describe_experiment(comparison),
         alternatives=[one for one in comparison.alternatives if one.comparison],
         format_changes=format_changes,
@@ -319,7 +344,8 @@ def _title(comparison: Comparison) -> str:
     workers = sorted({int(run.summary.get("workers", 1)) for run in comparison.runs})
     each = " or ".join(f"{count:,}" for count in workers)
     kind = "planned" if all(run.imported for run in comparison.runs) else "emulated"
-    return f"{methods} on {each} {kind} worker{'s' if workers != [1] else ''}"
+    rung = f", at {comparison.rung.label}" if comparison.rung else ""
+    return f"{methods} on {each} {kind} worker{'s' if workers != [1] else ''}{rung}"
 
 
 def _differences_table(runs: Sequence[Run]) -> Table:

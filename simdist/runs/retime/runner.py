@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError
-from simdist.files.folder_format import infer_format, read_json_or_empty
+from simdist.files.folder_format import RUNGS_FOLDER, infer_format, read_json_or_empty
 from simdist.files.yaml_io import dump_yaml
 from simdist.named_config import to_plain_data
 from simdist.results.imported_losses import describe_estimate, describe_files
@@ -215,10 +215,11 @@ def find_finished_runs(path: Path) -> list[Path]:
         InputError: if there are no runs, or a run is unfinished.
     """
     kind = detect_folder_kind(path)
-    if kind == "study":
-        path = path / "runs"
     if kind is None:
         runs = []
+    elif kind == "study":
+        patterns = (f"{rung}runs/[!.]*/scenario.yaml" for rung in ("", f"{RUNGS_FOLDER}/*/"))
+        runs = sorted(file.parent for pattern in patterns for file in path.glob(pattern))
     elif (path / "scenario.yaml").is_file():
         runs = [path]
     else:

@@ -107,7 +107,7 @@ def _create_branch(point: Point, shorter: Sequence[Point], out: Path) -> None:
         if (checkpoint := next(usable, None)) is None:
             continue
         environment = read_json(source / "environment.json", Environment)
-        environment["branched_from"] = {"run": parent.name, "step": checkpoint.step}
+        environment["branched_from"] = {"run": source.name, "step": checkpoint.step}
         try:
             with atomic_folder(out / point.name) as draft:
                 shutil.copytree(checkpoint.folder, draft / FOLDER / checkpoint.folder.name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -259,6 +259,25 @@ def run_sweep(
         InputError: if a combination is invalid, ``out`` is not a sweep folder, or a point's folder has other results.
     """
     board = board or SweepObserver()
+    with open_sweep(sweep, out, board, publish, or_diverged=or_diverged, points=points) as (all_points, ready, ended):
+        return run_points(all_points, ready, out, carry_out, board, ended)
+
+
+@contextmanager
+def open_sweep(
+    sweep: Sweep,
+    out: Path,
+    board: SweepObserver,
+    publish: Callable[[Path], None],
+    *,
+    or_diverged: bool,
+    points: Sequence[Point] | None,
+) -> Iterator[tuple[list[Point], set[str], Callable[[Path], None]]]:
+    """Lock and prepare a sweep's folder, and review its runs afterward. The arguments are those of :func:`run_sweep`.
+
+    Yields:
+        The arguments ``all_points``, ``ready`` and ``ended`` of :func:`run_points`.
+    """
     sweep = sweep.model_copy(update={"base": keep_stored_speeds(sweep.base, out, board.print_line)})
     all_points = combinations.use_existing_folder_names(points or expand_sweep(sweep), out)
     pin_user_code({point.name: point.scenario.to_dict() for point in all_points})
@@ -279,9 +298,8 @@ def run_sweep(
             if folder.is_dir():
                 publish(folder)
 
-        outcomes = run_points(all_points, ready, out, carry_out, board, ended)
+        yield all_points, ready, ended
         review_points({point.name: point.scenario for point in all_points}, out, board)
-        return outcomes
 
 
 def run_points(

@@ -1,0 +1,85 @@
+"""The figure of a ladder: each method's token multiplier against the rungs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from matplotlib.axes import Axes
+
+from simdist.results.compare.comparison import Comparison
+from simdist.results.compare.labels import format_setting, quote_label
+from simdist.results.compare.rungs import SIZE, Rung, list_series
+from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
+from simdist.results.figures.report_figure import ReportFigure
+from simdist.results.figures.style import (
+    LineStyle,
+    add_line_legend,
+    assign_styles,
+    new_figure,
+    set_log_ticks,
+    with_style,
+    wrap_label,
+)
+from simdist.results.summary_tables.ladder import measure_rung_multipliers
+
+LADDER_FIGURE = "multiplier_vs_rungs"
+#: The width over which the methods of one rung are spread, in rungs.
+_SPREAD = 0.25
+
+
+@with_style
+def draw_ladder(comparison: Comparison) -> ReportFigure:
+    """Draw the multipliers with their seeds, in one panel for each setting that the rungs vary."""
+    title = "Token multiplier by rung"
+    if not comparison.rungs:
+        return ReportFigure(LADDER_FIGURE, title, "", None, "the runs have only one rung", applicable=False)
+    multipliers = measure_rung_multipliers(comparison)
+    if not any(multipliers.values()):
+        return ReportFigure(LADDER_FIGURE, title, "", None, "no rung has a loss at which to count tokens")
+    styles = assign_styles(comparison)
+    series = list_series([*comparison.rungs])
+    figure, panels = new_figure(3.6, len(series))
+    for axes, (key, rungs) in zip(panels, series, strict=True):
+        for index, (label, style) in enumerate(styles.items()):
+            offset = _SPREAD * ((index + 0.5) / len(styles) - 0.5)
+            _draw_method(axes, [multipliers[rung].get(label) for rung in rungs], offset, style)
+        _label_rungs(axes, key, rungs)
+    baseline = quote_label(get_baseline(comparison).label)
+    panels[0].set_yscale("log")
+    set_log_ticks(panels[0].yaxis, *panels[0].get_ylim(), lambda value: f"{value:g}×")
+    panels[0].set_ylabel(wrap_label(f"Tokens for the loss of {baseline}, over its own (log scale)", 36))
+    add_line_legend(figure, styles)
+    caption = "Lower is better. Lines join the geometric means, and dots are single seeds."
+    if any(one.bound for own in multipliers.values() for one in own.values()):
+        caption += " An arrow marks a bound: the multiplier lies beyond the tokens that were tried."
+    return ReportFigure(LADDER_FIGURE, title, caption, figure)
+
+
+def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offset: float, style: LineStyle) -> None:
+    places = [index + offset for index in range(len(multipliers))]
+    axes.plot(places, [math.nan if not one or one.bound else one.value for one in multipliers], **style.keywords())
+    for place, one in zip(places, multipliers, strict=True):
+        if one and one.limit:
+            arrow = r"$\uparrow$" if one.bound == "lower" else r"$\downarrow$"
+            axes.plot(place, one.limit, marker=arrow, markersize=11, color=style.color)
+        elif one and not one.is_baseline:
+            seeds = [*one.by_seed.values()]
+            axes.plot([place] * len(seeds), seeds, ".", markersize=4, color=style.color, alpha=0.6)
+
+
+def _label_rungs(axes: Axes, key: str, rungs: Sequence[Rung]) -> None:
+    """Name each rung by its value of ``key``, and the panel by the settings that its rungs share."""
+    ticks = [_format_position({key: rung.position[key]}) if key else rung.label for rung in rungs]
+    axes.set_xticks(range(len(rungs)), [wrap_label(text, 12) for text in ticks])
+    axes.set_xlim(-0.4, len(rungs) - 0.6)
+    axes.grid(False, axis="x")
+    if key:
+        axes.set_xlabel(_format_position({other: value for other, value in rungs[0].position.items() if other != key}))
+
+
+def _format_position(position: Mapping[str, object]) -> str:
+    return ", ".join(
+        f"{value:,} parameters" if key == SIZE else format_setting(key, value) or "none"
+        for key, value in position.items()
+    )
