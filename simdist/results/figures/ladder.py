@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from matplotlib.axes import Axes
 
@@ -48,7 +49,7 @@ def draw_ladder(comparison: Comparison) -> ReportFigure:
     baseline = quote_label(get_baseline(comparison).label)
     panels[0].set_yscale("log")
     set_log_ticks(panels[0].yaxis, *panels[0].get_ylim(), lambda value: f"{value:g}×")
-    panels[0].set_ylabel(wrap_label(f"Tokens for the loss of {baseline}, over its own (log scale)", 36))
+    panels[0].set_ylabel(wrap_label(f"Tokens needed, relative to {baseline}", 40))
     add_line_legend(figure, styles)
     caption = "Lower is better. Lines join the geometric means, and dots are single seeds."
     if any(one.bound for own in multipliers.values() for one in own.values()):
@@ -61,8 +62,8 @@ def _draw_method(axes: Axes, multipliers: Sequence[TokenMultiplier | None], offs
     axes.plot(places, [math.nan if not one or one.bound else one.value for one in multipliers], **style.keywords())
     for place, one in zip(places, multipliers, strict=True):
         if one and one.limit:
-            arrow = r"$\uparrow$" if one.bound == "lower" else r"$\downarrow$"
-            axes.plot(place, one.limit, marker=arrow, markersize=11, color=style.color)
+            direction: Any = {"lolims" if one.bound == "lower" else "uplims": True}
+            axes.errorbar(place, one.limit, yerr=0.04 * one.limit, **direction, **style.keywords() | {"linestyle": "-"})
         elif one and not one.is_baseline:
             seeds = [*one.by_seed.values()]
             axes.plot([place] * len(seeds), seeds, ".", markersize=4, color=style.color, alpha=0.6)

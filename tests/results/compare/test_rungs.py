@@ -1,0 +1,122 @@
+"""Model sizes and the rungs of a study are concluded separately."""
+
+import json
+import math
+
+import pytest
+
+import simdist
+from simdist.errors import InputError
+from simdist.results.compare.rungs import SIZE, Rung, list_series
+from simdist.results.figures.ladder import draw_ladder
+from simdist.results.reporting.html_report import build_report_data, write_report
+from simdist.studies.comparison import build_comparison
+
+#: The speed at which each method's loss falls, by width. The order of the methods changes.
+RATES = {16: {"AdamW": 0.02, "Dion": 0.04}, 8: {"AdamW": 0.04, "Dion": 0.02}}
+
+
+@pytest.fixture
+def write_sizes(write_run):
+    def write(rates=RATES, parameters=lambda width: width**2):
+        for width, methods in rates.items():
+            for label, rate in methods.items():
+                settings = {"label": label, "workload.width": width}
+                optimizer = label.split()[0].lower()
+                folder = write_run(f"{label}-{width}", optimizer=optimizer, rate=rate, retimed=[1e6], settings=settings)
+                summary = json.loads((folder / "summary.json").read_text()) | {"parameters": parameters(width)}
+                (folder / "summary.json").write_text(json.dumps(summary))
+
+    return write
+
+
+def test_each_size_has_the_conclusion_of_its_own_runs(write_sizes, tmp_path):
+    write_sizes()
+    comparison = build_comparison([tmp_path])
+    data = build_report_data(comparison)
+    assert comparison.rung.label == "width 16"
+    assert [(row["rung"], row["methods"]) for row in data["fastest"]] == [
+        ("width 8", ["AdamW"]),
+        ("width 16", ["Dion"]),
+    ]
+    assert "At width 8: AdamW, Dion. At width 16: Dion, AdamW." in data["conclusion"].splitlines()[0]
+    for width in RATES:
+        alone = build_report_data(build_comparison(sorted(tmp_path.glob(f"*-{width}"))))
+        assert data["rungs"][f"width {width}"] == alone
+        assert all(f"  {line}" in data["conclusion"] for line in alone["conclusion"].splitlines())
+        rows = [row for row in data["methods"] if row["rung"] == f"width {width}"]
+        assert all(own.items() <= row.items() for own, row in zip(alone["methods"], rows, strict=True))
+    results = simdist.load(tmp_path)
+    assert results.fastest()[["rung", "method"]].values.tolist() == [["width 8", "AdamW"], ["width 16", "Dion"]]
+    assert {*results.methods["method"]} == {f"{label}, width {width}" for width in RATES for label in RATES[width]}
+
+
+def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
+    write_sizes(
+        {8: {"AdamW": 0.01, "Dion": 0.005}, 16: {"AdamW": 0.01, "Dion": 0.02}, 32: {"AdamW": 0.01, "Dion": 0.04}}
+    )
+    comparison = build_comparison([tmp_path])
+    rows = [row for row in build_report_data(comparison)["ladder"] if row["method"] == "Dion"]
+    assert [row["parameters"] for row in rows] == [64, 256, 1024]
+    assert [row["token multiplier"] for row in rows] == pytest.approx([2, 0.5, 0.25], rel=0.01)
+    [axes] = draw_ladder(comparison).figure.axes
+    assert [row["token multiplier"] for row in rows] in [[*line.get_ydata()] for line in axes.lines]
+    assert [tick.get_text().split()[0] for tick in axes.get_xticklabels()] == ["64", "256", "1,024"]
+
+
+def test_a_bound_is_neither_exported_nor_drawn_as_a_value(write_sizes, tmp_path):
+    write_sizes({8: {"AdamW": 0.01, "Dion": 0.005}, 16: {"AdamW": 0.01, "Dion": 0.02}})
+    comparison = build_comparison([tmp_path], target=2.0)
+    assert build_report_data(comparison)["ladder"][1]["token multiplier"].startswith("over")
+    [axes] = draw_ladder(comparison).figure.axes
+    assert len(axes.containers) == 1
+    assert any(math.isnan(line.get_ydata()[0]) for line in axes.lines)
+
+
+@pytest.mark.parametrize(
+    ("options", "by"),
+    [
+        ({"rates": {8: {"AdamW": 0.02}, 16: {"AdamW": 0.02}}}, None),
+        ({"rates": {8: {"AdamW LoRA": 0.02, "Dion LoRA": 0.04}, 16: RATES[16]}}, None),
+        ({"parameters": lambda width: 100}, None),
+        ({}, ["label", "workload.width"]),
+    ],
+    ids=["one method", "other rivals", "one size", "grouped by hand"],
+)
+def test_other_comparisons_stay_one_race(write_sizes, tmp_path, options, by):
+    write_sizes(**options)
+    comparison = build_comparison([tmp_path], by=by)
+    assert not comparison.rungs
+    assert len(comparison.methods) == len([*tmp_path.iterdir()])
+
+
+@pytest.mark.parametrize(
+    ("positions", "expected"),
+    [
+        ([(1, 2), (2, 2), (2, 4), (3, 2)], [(SIZE, "013"), ("mesh.replicas", "12")]),
+        ([(1, 2), (2, 2), (3, 4)], [("", "012")]),
+    ],
+)
+def test_lines_join_only_rungs_that_differ_in_one_setting(positions, expected):
+    rungs = [
+        Rung(str(index), "", {SIZE: size, "mesh.replicas": replicas}, [], None)
+        for index, (size, replicas) in enumerate(positions)
+    ]
+    assert [(key, "".join(rung.label for rung in series)) for key, series in list_series(rungs)] == expected
+
+
+def test_pages_of_rungs_are_not_written_through_a_symlink(write_sizes, tmp_path, tmp_path_factory):
+    write_sizes()
+    (tmp_path / "rungs").symlink_to(tmp_path_factory.mktemp("elsewhere"))
+    with pytest.raises(InputError, match="symlink"):
+        write_report(build_comparison([tmp_path]), tmp_path)
+
+
+@pytest.mark.slow
+def test_the_page_concludes_every_rung_and_links_to_the_smaller_ones(write_sizes, tmp_path):
+    write_sizes()
+    page = write_report(build_comparison([tmp_path]), tmp_path).read_text()
+    assert 'href="rungs/width-8/report.html"' in page
+    assert page.index("<b>AdamW</b>") < page.index("at width 16</h1>") < page.index("<b>Dion</b>")
+    assert "at width 8</h1>" in (tmp_path / "rungs/width-8/report.html").read_text()
+    assert (tmp_path / "figures/multiplier_vs_rungs.png").is_file()
