@@ -168,7 +168,7 @@ def _print_summary(comparison: Comparison) -> None:
     lines = state_conclusion(comparison).splitlines()
     print(*(wrap(line, "    " * line.startswith(" ")) for line in lines), sep="\n", end="\n\n")
     if comparison.rungs:
-        _show([build_ladder_table(comparison)])
+        show_tables([build_ladder_table(comparison)])
         print(f"\nAt {[*comparison.rungs][-1].label}:")
     print(format_headline_table(comparison, get_width()), end="\n\n")
     if bottlenecks := describe_bottlenecks(comparison):

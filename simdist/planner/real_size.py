@@ -83,7 +83,7 @@ def compare_plans(
         name = label
         try:
             scenario = vary_scenario(base, {**settings, "overlap": {"policy": "none"}})
-            if scenario.schedule.timeless:  # for the others, the plan's error is to the point, and that on overlap is not
+            if scenario.schedule.timeless:  # the others allow no overlap, and the plan explains why it rejects them
                 scenario = vary_scenario(base, settings)
             candidate = build_own_candidate(scenario, given)
             candidate, scenario, (estimate, fit) = plan_fastest_form(

@@ -14,11 +14,10 @@ from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.gc_control import disable_full_gc
 from simdist.named_config import to_plain_data
 from simdist.results.compare.assumptions import format_changes, list_changes, split_request
-from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context
-from simdist.results.compare.rungs import split_rungs
+from simdist.results.compare.comparison import Alternative, Comparison, add_folder_context, compare_by_rung
 from simdist.results.compare.winners import count_choices
 from simdist.results.config_diff import flatten_config
-from simdist.results.io.run_reader import Run, find_runs, find_unfinished, label_found_runs
+from simdist.results.io.run_reader import Run
 from simdist.runs.resume_validation import TIMING_SECTIONS
 from simdist.runs.retime.alignment import compare_alike, list_retimed_folders
 from simdist.runs.retime.alternatives import list_alternatives
@@ -61,19 +60,13 @@ def build_comparison(
         explained: whether to find the bottlenecks, and test the conclusion under other assumptions.
     """
     with block_scenario_imports([trusted, to_plain_data(dict(retime), Conditions.kinds)]):
-        runs = find_runs(paths)
         options: dict[str, Any] = {"retime": retime, "requested": requested, "given": given, "explained": explained}
-        compare = partial(_compare_rung, target=target, by=by, trusted=bool(trusted), **options)
-        rungs = {
-            rung: replace(compare(label_found_runs(rung.runs), [rung.folder] if rung.folder else paths), rung=rung)
-            for rung in (split_rungs(runs) if by is None else ())
-        }
-        if not rungs:
-            return compare(runs, paths)
-        return replace([*rungs.values()][-1], rungs=rungs, unfinished=find_unfinished(paths))
+        return compare_by_rung(
+            paths, by, partial(_compare_race, target=target, by=by, trusted=bool(trusted), **options)
+        )
 
 
-def _compare_rung(
+def _compare_race(
     runs: Sequence[Run],
     paths: Sequence[Path],
     *,

@@ -23,6 +23,7 @@ from simdist.results.compare.grouping import select_method_settings
 from simdist.results.compare.labels import group_by_reason, join_labels, join_words, quote_label
 from simdist.results.compare.real_size import RealSizeComparison
 from simdist.results.compare.run_conditions import count_batches
+from simdist.results.compare.rung_trends import find_trends, select_rung
 from simdist.results.compare.token_multipliers import (
     TokenMultiplier,
     choose_reference,
@@ -83,8 +84,9 @@ def compare_at_size(
             f"{changed[0]}: got a setting of the methods, whose multipliers hold only for the study's own; expected "
             "settings of the model and cluster: change the method in the study, and run that again"
         )
-    multipliers = measure_token_multipliers(study)
-    runs = study.first_runs
+    rung = select_rung(study, cluster.mesh.replicas)
+    multipliers = measure_token_multipliers(rung)
+    runs = rung.first_runs
     batches = {label: batch or 1.0 for label, (batch, _) in count_batches(runs).items()}
     smallest = min(batches.values())
     methods = {label: _carry_settings(run, cluster, batches[label] / smallest) for label, run in runs.items()}
@@ -152,10 +154,11 @@ def weigh_ranking(
     matches: dict[str, str] = {}
     notes = []
     if study is not None:
-        measured = measure_token_multipliers(study)
+        rung = select_rung(study, ranking.scenario.mesh.replicas)
+        measured = measure_token_multipliers(rung)
         for label in (label for label in rows if label not in aliases and label not in values):
             scenario = ranking.scenario if label == OWN_METHOD else rows[label].plan.scenario
-            differing = {name: _compare_methods(run, scenario) for name, run in study.first_runs.items()}
+            differing = {name: _compare_methods(run, scenario) for name, run in rung.first_runs.items()}
             equal = [name for name, keys in differing.items() if not keys]
             if name := label if label in differing else next(iter(equal), None):
                 matches[label] = name
@@ -167,7 +170,7 @@ def weigh_ranking(
                 f"--multiplier: got a study of {join_labels(measured)}; expected methods with the labels or settings "
                 f"of some rows: {', '.join(rows)}. `simdist report STUDY --model NAME` plans the study's own methods"
             )
-        baseline = get_baseline(study).label
+        baseline = get_baseline(rung).label
         multipliers = {label: measured[name] for label, name in matches.items()}
         if baseline not in matches.values():
             multipliers[f"{baseline} of the study"] = measured[baseline]
@@ -207,14 +210,20 @@ def _list_differing(*settings: Mapping[str, Any]) -> list[str]:
 
 
 def _add_study(
-    comparison: RealSizeComparison, study: Comparison, names: Mapping[str, str], cluster: Scenario, notes: Sequence[str]
+    comparison: RealSizeComparison,
+    ladder: Comparison,
+    names: Mapping[str, str],
+    cluster: Scenario,
+    notes: Sequence[str],
 ) -> RealSizeComparison:
     """Add where the multipliers come from, and the caveats on them, given the study's name of each planned method."""
+    study = select_rung(ladder, cluster.mesh.replicas)
     target, tokens = choose_reference(study)
     baseline = get_baseline(study).runs[0]
     parameters = baseline.summary.get("parameters")
     amount = f"{format_count(tokens)} {baseline.summary.get('batch_unit', 'examples')}"
     size = f" with {format_count(parameters)} parameters" if parameters else ""
+    size += f", on the rung {study.rung.label}" if study.rung else ""
     source = f"to the study's {target.goal}, {target.rule}, for which the baseline took {amount}{size}"
     notes = [*notes, *(one.describe() for one in study.differences if one.condition in (MODEL, BATCH, TUNING))]
     if mid_run := [label for label in names if comparison.multipliers[label].source == "curves"]:
@@ -242,7 +251,11 @@ def _add_study(
     caveats = [one for one in list_caveats(study.methods, study.shown, target, study.tunings) if one not in on_times]
     notes += [*study.notices(), *caveats, *comparison.notes]
     setup = {**comparison.setup, "Multipliers": source}
-    return replace(comparison, setup=setup, measured_parameters=parameters, notes=[*dict.fromkeys(notes)])
+    found = find_trends(ladder, study.rung)
+    trends = {label: found[name] for label, name in names.items() if name in found}
+    return replace(
+        comparison, setup=setup, measured_parameters=parameters, trends=trends, notes=[*dict.fromkeys(notes)]
+    )
 
 
 def read_multipliers(sources: Sequence[str]) -> tuple[list[Path], dict[str, float]]:

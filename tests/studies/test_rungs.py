@@ -183,7 +183,7 @@ def test_rungs_continue_the_tuning_and_reuse_each_other(tmp_path):
     assert (read_trials(tmp_path / "rungs/rows=10"), read_trials(tmp_path / "rungs/rows=30")) == (first, last)
     assert load_study(str(tmp_path)) == make_tuned_study([20, 10, 30])
     assert run([20, 10, 30]) == (set(), [])
-    with pytest.raises(InputError, match="rm -r .*rows=20"):
+    with pytest.raises(InputError, match=r"rm -r .*rows=20"):
         run([10, 30])
 
     runs = find_finished_runs(tmp_path)

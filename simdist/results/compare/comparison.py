@@ -45,7 +45,7 @@ from simdist.results.compare.one_site import (
 )
 from simdist.results.compare.ranking import Ranking, Verdict, rank_methods
 from simdist.results.compare.run_conditions import find_run_differences
-from simdist.results.compare.rungs import Rung
+from simdist.results.compare.rungs import Rung, split_rungs
 from simdist.results.compare.stored_labels import modernize_label
 from simdist.results.compare.timings import (
     Timings,
@@ -58,7 +58,7 @@ from simdist.results.compare.timings import (
 from simdist.results.compare.traffic import accumulate_slow_link_bytes, measure_traffic
 from simdist.results.compare.warnings import describe_revisions, list_caveats, list_target_caveats, list_warnings
 from simdist.results.imported_losses import describe_origin
-from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished
+from simdist.results.io.run_reader import Run, StepColumns, find_runs, find_unfinished, label_found_runs
 from simdist.results.io.schemas import Column
 from simdist.results.io.tuning_file import TuningRecord, read_tunings
 
@@ -496,7 +496,31 @@ def compare(
     Raises:
         InputError: if a path has no readable run with a recorded step, or no run has a key in ``by``.
     """
-    return add_folder_context(compare_runs(select_retimings(find_runs(paths)), target, by), paths)
+
+    def compare_race(runs: Sequence[Run], folders: Sequence[Path]) -> Comparison:
+        return add_folder_context(compare_runs(select_retimings(runs), target, by), folders)
+
+    return compare_by_rung(paths, by, compare_race)
+
+
+def compare_by_rung(
+    paths: Sequence[Path],
+    by: Sequence[str] | None,
+    compare_race: Callable[[Sequence[Run], Sequence[Path]], Comparison],
+) -> Comparison:
+    """Compare the runs below ``paths`` per rung, unless ``by`` is given, and return the largest rung's comparison.
+
+    Args:
+        compare_race: compares runs with each other, given the folders below which they lie.
+    """
+    runs = find_runs(paths)
+    rungs = {
+        rung: replace(compare_race(label_found_runs(rung.runs), [rung.folder] if rung.folder else paths), rung=rung)
+        for rung in (split_rungs(runs) if by is None else ())
+    }
+    if not rungs:
+        return compare_race(runs, paths)
+    return replace([*rungs.values()][-1], rungs=rungs, unfinished=find_unfinished(paths))
 
 
 def add_folder_context(comparison: Comparison, paths: Sequence[Path]) -> Comparison:

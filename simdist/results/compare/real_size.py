@@ -16,6 +16,7 @@ from simdist.results.compare.fastest_ranges import FastestRange, find_fastest_ra
 from simdist.results.compare.interpolation import TimeCurve, interpolate_seconds
 from simdist.results.compare.labels import quote_label, rate_label
 from simdist.results.compare.margins import Margin, export_margin, measure_margin
+from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import BAND_WIDENING, TokenMultiplier
 from simdist.units import format_count
 
@@ -76,6 +77,7 @@ class RealSizeComparison:
         setup: the model and cluster, as heading -> text.
         measured_parameters: the size of the model on which multipliers were measured; None if it is unknown.
         fixed_settings: method -> its settings that do not grow with the model, so that it cannot be called a winner.
+        trends: method -> how its multiplier has left its band on a ladder, so that the band cannot decide.
         differences: the conditions that planning could not make equal.
         notes: caveats on the plans and the multipliers.
     """
@@ -90,6 +92,7 @@ class RealSizeComparison:
     setup: Mapping[str, str] = field(default_factory=dict)
     measured_parameters: int | None = None
     fixed_settings: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    trends: Mapping[str, Trend] = field(default_factory=dict)
     differences: Sequence[Difference] = ()
     notes: Sequence[str] = ()
 
@@ -143,9 +146,11 @@ class RealSizeComparison:
         method = self.choices[leader].method
         rivals = [label for label, choice in self.choices.items() if choice.method != method]
         worst = self._scale_all(lambda label: self.get_multiplier(label).band[label not in rivals])
-        # A band does not cover a compression ratio that changes with size, or a rival's upper bound.
-        unbounded = [label for label in rivals if self.get_multiplier(label).bound == "upper"]
-        if rivals and (method in self.fixed_settings or unbounded):
+        # A band does not cover a compression ratio that changes with size, a trend that leaves it, or an upper bound.
+        rising = {label: trend.is_rising for label, trend in self.trends.items()}
+        falling = [label for label in rivals if rising.get(self.choices[label].method) is False]
+        unbounded = [label for label in rivals if self.get_multiplier(label).bound == "upper" or label in falling]
+        if rivals and (method in self.fixed_settings or rising.get(method) or unbounded):
             yield whole, self._find_decider(whole, unbounded or rivals, worst)
             return
         rest = whole
@@ -198,12 +203,18 @@ class RealSizeComparison:
 
     @property
     def condition_notes(self) -> list[str]:
-        """The sentences that precede the verdict: unequal conditions, and settings that do not scale."""
+        """The sentences that precede the verdict: unequal conditions, fixed sizes, and trends that leave a band."""
         notes = [difference.describe("--set") for difference in self.differences]
         if fixed := [f"{', '.join(keys)} of {quote_label(method)}" for method, keys in self.fixed_settings.items()]:
             notes.append(
                 f"Fixed sizes do not grow with the model: {'; '.join(fixed)}. They compress more here than where the "
                 "multiplier was measured, so the time is optimistic. Prefer a fraction, such as rank_fraction."
+            )
+        for method, trend in self.trends.items():
+            notes.append(
+                f"The multiplier of {quote_label(method)} {'rose' if trend.is_rising else 'fell'} from "
+                f"{trend.smaller.text} at {format_count(trend.parameters)} parameters to "
+                f"{self.multipliers[method].text} at the largest rung. That trend leaves its band."
             )
         return notes
 
@@ -252,6 +263,9 @@ class RealSizeComparison:
             "conclusion": self.conclusion,
             "unequal_conditions": [difference.to_dict("--set") for difference in self.differences],
             "fixed_settings": {method: [*settings] for method, settings in self.fixed_settings.items()},
+            "trends_leaving_band": {
+                method: "rising" if one.is_rising else "falling" for method, one in self.trends.items()
+            },
             "fastest": [
                 {
                     "from": fastest.low,

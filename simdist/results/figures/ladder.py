@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.labels import format_setting, quote_label
+from simdist.results.compare.rung_trends import measure_rung_multipliers
 from simdist.results.compare.rungs import SIZE, Rung, list_series
 from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
 from simdist.results.figures.report_figure import ReportFigure
@@ -22,7 +23,6 @@ from simdist.results.figures.style import (
     with_style,
     wrap_label,
 )
-from simdist.results.summary_tables.ladder import measure_rung_multipliers
 
 LADDER_FIGURE = "multiplier_vs_rungs"
 #: The width over which the methods of one rung are spread, in rungs.

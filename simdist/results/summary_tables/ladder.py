@@ -7,27 +7,15 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
-from simdist.errors import InputError
 from simdist.results.compare.comparison import Comparison
 from simdist.results.compare.confidence_intervals import mean_interval
 from simdist.results.compare.labels import list_labels, quote_label
+from simdist.results.compare.rung_trends import measure_rung_multipliers
 from simdist.results.compare.rungs import Rung
-from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline, measure_token_multipliers
+from simdist.results.compare.token_multipliers import TokenMultiplier, get_baseline
 from simdist.results.summary_tables.base import Cell, Table, mean_cell
 
 Records = list[dict[str, Any]]
-
-
-def measure_rung_multipliers(comparison: Comparison) -> dict[Rung, dict[str, TokenMultiplier]]:
-    """Return the multipliers of each rung by method; none where they cannot be measured against the same baseline."""
-    baseline = get_baseline(comparison).label
-    multipliers: dict[Rung, dict[str, TokenMultiplier]] = {}
-    for rung, own in comparison.rungs.items():
-        try:
-            multipliers[rung] = measure_token_multipliers(own) if get_baseline(own).label == baseline else {}
-        except InputError:  # the rung's conclusion says why it has no target
-            multipliers[rung] = {}
-    return multipliers
 
 
 def build_ladder_table(comparison: Comparison) -> Table:

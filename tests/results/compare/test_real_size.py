@@ -10,6 +10,7 @@ import pytest
 
 from simdist.results.compare.interpolation import interpolate_seconds
 from simdist.results.compare.real_size import Choice, RealSizeComparison
+from simdist.results.compare.rung_trends import Trend
 from simdist.results.compare.token_multipliers import TokenMultiplier
 
 RATES = [10.0**power for power in range(7, 12)]
@@ -85,3 +86,14 @@ def test_bounds_and_fixed_sizes_prevent_a_winner():
     )
     assert list_verdicts(missed) == [("A", "B")]
     assert json.loads(json.dumps(missed.to_dict(), allow_nan=False))["multipliers"]["B"]["value"] is None
+
+
+@pytest.mark.parametrize(
+    ("method", "is_rising", "rival"), [("B", True, "A"), ("B", False, None), ("C", True, None), ("C", False, "C")]
+)
+def test_a_trend_that_could_reverse_the_verdict_prevents_a_winner(method, is_rising, rival):
+    multipliers = {"A": BASELINE, "B": TokenMultiplier(1.0), "C": TokenMultiplier(1.0)}
+    comparison = build({"A": (2, 0), "B": (1, 0), "C": (3, 0)}, multipliers)
+    comparison = replace(comparison, trends={method: Trend(1000, TokenMultiplier(1.234), is_rising)})
+    assert list_verdicts(comparison) == [("B", rival)]
+    assert "1.23×" in comparison.conclusion.splitlines()[0]

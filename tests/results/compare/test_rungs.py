@@ -2,11 +2,14 @@
 
 import json
 import math
+from dataclasses import replace
 
 import pytest
 
 import simdist
 from simdist.errors import InputError
+from simdist.results.compare.comparison import compare
+from simdist.results.compare.rung_trends import find_trends, select_rung
 from simdist.results.compare.rungs import SIZE, Rung, list_series
 from simdist.results.figures.ladder import draw_ladder
 from simdist.results.reporting.html_report import build_report_data, write_report
@@ -62,6 +65,39 @@ def test_the_table_and_the_figure_give_the_multipliers(write_sizes, tmp_path):
     [axes] = draw_ladder(comparison).figure.axes
     assert [row["token multiplier"] for row in rows] in [[*line.get_ydata()] for line in axes.lines]
     assert [tick.get_text().split()[0] for tick in axes.get_xticklabels()] == ["64", "256", "1,024"]
+
+
+@pytest.mark.parametrize(
+    ("multipliers", "expected"),
+    [
+        ([2.0, 1.5, 1.1], None),
+        ([1.2, 1.25, 1.3], None),
+        ([1.2, 1.3, 1.4], (64, True)),
+        ([2.0, 1.1, 1.3], (256, True)),
+        ([0.6, 0.8, 1.05], None),
+        ([0.9, 0.8, 0.75], (64, False)),
+        ([1.5, 1.0, 0.85], (256, False)),
+    ],
+)
+def test_a_trend_leaves_the_band_of_a_smaller_size(write_sizes, tmp_path, multipliers, expected):
+    write_sizes(
+        {width: {"AdamW": 0.01, "Dion": 0.01 / one} for width, one in zip((8, 16, 32), multipliers, strict=True)}
+    )
+    study = compare([tmp_path], target=3.0)
+    rung = select_rung(study, replicas=2).rung
+    assert rung.label == "width 32"
+    trends = {label: (one.parameters, one.is_rising) for label, one in find_trends(study, rung).items()}
+    assert trends == ({"Dion": expected} if expected else {})
+
+
+@pytest.mark.parametrize(("replicas", "expected"), [(1, 2), (3, 2), (5, 8), (64, 8)])
+def test_the_largest_size_is_taken_at_the_closest_number_of_replicas(write_run, replicas, expected):
+    race = compare([write_run()])
+    positions = [(10, 5), (20, 2), (20, 8)]
+    runs = {size: [replace(race.runs[0], summary={"parameters": size})] for size in (10, 20)}
+    rungs = [Rung("", "", {SIZE: size, "mesh.replicas": count}, runs[size], None) for size, count in positions]
+    study = replace(race, rungs={rung: replace(race, rung=rung) for rung in rungs})
+    assert select_rung(study, replicas).rung.position == {SIZE: 20, "mesh.replicas": expected}
 
 
 def test_a_bound_is_neither_exported_nor_drawn_as_a_value(write_sizes, tmp_path):
