@@ -150,7 +150,7 @@ def test_links_with_their_own_values_set_the_curve_and_the_study(topology, tmp_p
     assert result.exit_code == 0, result.output
     assert re.search(r"Bottleneck: latency( \(network.latencies\))?, \d+% of the step", result.output)
     assert result.stdout.startswith("Fastest: one site alone.")
-    alone, _, method, _ = methods = json.loads(Path("out/plan.json").read_text())["methods"]
+    alone, method, _, _ = methods = json.loads(Path("out/plan.json").read_text())["methods"]
     assert (alone["workers"], method["method"]) == (1, "AdamW")
     again = json.loads(CliRunner().invoke(app, ["plan", "out", "--json"]).stdout)["plans"].values()
     assert [one["step_seconds"] for one in again] == [one["step_seconds"] for one in methods]

@@ -159,14 +159,14 @@ def test_demo_prints_a_short_answer_and_shares_its_folder_with_the_script(python
     options = ["--engine=stacked", *(f"--set={one}" for one in small)]
     status = python("from simdist.commands.cli import app\napp()", "demo", *options)
     out, err = capsys.readouterr()
-    lines = [line for line in (err + out).splitlines() if line]
+    lines = [line for line in (out + err).splitlines() if line]
     assert status == 0
     assert len(set(lines)) == len(lines)
     answer = next(at for at, line in enumerate(lines) if line.startswith("Fastest"))
     assert answer == 5 + 2  # a line of progress for each run, and one before and after them
     assert len(lines) - answer <= 32
     assert max(map(len, lines)) <= 100
-    page = Path(lines[-1].removeprefix("Report: "))
+    page = Path(out.splitlines()[-1].removeprefix("Report: "))
     assert (page.parent / "figures/time_vs_bandwidth.png").is_file()
     assert len(list_folders(page.parent / "8-bit-Dion/retimed")) == 10
     report_quickly(monkeypatch)
