@@ -266,6 +266,7 @@ OTHER_TIMING = {"network": {"bandwidth": "1Mbit/s", "latency": "1ms"}, "overlap"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BY_ACTOR_KIND)
+@pytest.mark.limit(16)
 def test_run_resumed_on_ray_equals_a_retimed_inline_run(name, train, composed, warm_actors):
     """Check resuming, Ray and retiming with one run. With ``--all-cases``, the next tests tell which of them failed."""
     expected, timing = composed(name), OTHER_TIMING if name in TIMELESS else {}
