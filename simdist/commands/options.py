@@ -91,7 +91,6 @@ MEASURED_ON = Annotated[
     list[str] | None,
     typer.Option("--measured-on", metavar="KEY=VALUE", hidden=True),
 ]
-TOKENS = Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")]
 OVER = Annotated[
     list[str] | None, typer.Option("--over", metavar="KEY=V1,V2,...", help="Train at each of these values; repeatable.")
 ]

@@ -115,7 +115,7 @@ def run_study(
             if rungs:
                 board.print_line(f"Rung {folder.name}")
                 previous = find_previous_rung(rungs[index], rungs[:index])
-                own = continue_tuning(own, folder, previous and folder.with_name(previous.name))
+                own = continue_tuning(own, folder, folder.with_name(previous.name) if previous else None)
                 methods[folder] = check_study(own)
                 with stack.enter_context(claim_folder(folder, "study", several=True)).initializing():
                     write_text_atomically(folder / STUDY_FILE, own.to_yaml())

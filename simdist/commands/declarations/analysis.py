@@ -21,7 +21,6 @@ from simdist.commands.options import (
     SET,
     SITE,
     SITES,
-    TOKENS,
     TRUST,
     VERBOSE,
     collect_overrides,
@@ -84,22 +83,20 @@ def plan(
     site: SITE = None,
     cluster: CLUSTER = None,
     link: LINK = None,
-    tokens: TOKENS = None,
+    tokens: Annotated[str | None, typer.Option("--tokens", metavar="N", help="Token budget, such as 20B.")] = None,
     measured: MEASURED = None,
     measured_on: MEASURED_ON = None,
     compare: Annotated[
         bool, typer.Option("--compare", help="Rank methods; --utilization X sets their target (0.8).")
     ] = False,
-    multiplier: Annotated[
-        list[str] | None,
-        typer.Option("--multiplier", metavar="STUDY|NAME=X", help="Tokens that methods need; repeatable."),
-    ] = None,
+    multiplier: Annotated[list[str] | None, typer.Option("--multiplier", metavar="STUDY|NAME=X", hidden=True)] = None,
     best_layout: Annotated[
         bool, typer.Option("--best-layout", help="Search for the fastest layout that fits.")
     ] = False,
     utilization: Annotated[float | None, typer.Option("--utilization", metavar="X", hidden=True)] = None,
     study: Annotated[
-        Path | None, typer.Option("--study", metavar="FILE", help="Write a small study of the compared methods.")
+        Path | None,
+        typer.Option("--study", metavar="FILE", help="Write a small study; also --multiplier STUDY|NAME=X."),
     ] = None,
     over: Annotated[
         list[str] | None,
@@ -217,18 +214,18 @@ def report(
         str | None, typer.Option("--figure", metavar="NAME,...", help="Write only these figures.")
     ] = None,
     model: Annotated[
-        str | None, typer.Option("--model", metavar="NAME", help="Plan the methods on this model, at real size.")
+        str | None, typer.Option("--model", metavar="NAME", help="Report at real size; also --tokens N and --trust.")
     ] = None,
-    tokens: TOKENS = None,
-    network: NETWORK = None,
-    measured: MEASURED = None,
+    tokens: Annotated[str | None, typer.Option("--tokens", hidden=True)] = None,
+    network: Annotated[Path | None, typer.Option("--network", hidden=True)] = None,
+    measured: Annotated[str | None, typer.Option("--measured", hidden=True)] = None,
     measured_on: MEASURED_ON = None,
-    trust: TRUST = False,
+    trust: Annotated[bool, typer.Option("--trust", hidden=True)] = False,
 ) -> dict[str, Any]:
     """Compare methods and write an HTML report with figures.
 
-    Runs that differ only in seed and tuned values count as one method. --retime shows them under other timing
-    keys; --set changes only the bandwidth that each needs. With --model, the cluster options are those of plan.
+    With --model, --set, --network, --measured and --measured-on are as for plan. Without it, --set changes only the
+    bandwidth that each method needs.
     """
     from simdist.commands.report_command import report_command
     from simdist.results.io.staging import open_all_results

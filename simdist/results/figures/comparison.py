@@ -113,7 +113,8 @@ def write_footnote(drawn: ReportFigure, comparison: Comparison) -> str:
         return "; ".join(filter(None, dict.fromkeys([comparison.origin, *notes])))
     unequal = summarize_differences(comparison.differences)
     assumptions = summarize_assumptions(comparison) if drawn.names_winner else unequal
-    return "; ".join(filter(None, [comparison.rung and comparison.rung.label, comparison.origin, assumptions]))
+    rung = comparison.rung.label if comparison.rung else ""
+    return "; ".join(filter(None, [rung, comparison.origin, assumptions]))
 
 
 def _finish(figures: list[ReportFigure], comparison: Comparison, width: float | None) -> list[ReportFigure]:
