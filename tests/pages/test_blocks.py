@@ -14,6 +14,7 @@ import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from typer.main import get_command
@@ -154,6 +155,8 @@ def _validate_script_command(words: list[str]) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(argparse.ArgumentParser, "parse_args", parse_only)
+        patch.setattr(script_entry, "register_script", lambda file: None)
+        patch.setattr(script_entry, "run_and_exit", mock.Mock(side_effect=Parsed))
         named = words[:1] == ["-m"]
         patch.setattr(sys, "argv", words[1:] if named else words)
         for name in words[1:2]:  # other tests may have imported it
