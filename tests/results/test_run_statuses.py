@@ -65,9 +65,11 @@ def test_every_mixture_is_reported_as_what_it_is(
     # figures are made, but writing them takes ten times as long; those of all endings are laid out, too
     urls = {"svg": "", "pdf": ""}
     if len(endings) <= 2:
-        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: urls)
+        monkeypatch.setattr(reports, "embed_figure", lambda drawn, folder: urls)
     else:
-        monkeypatch.setattr(reports, "_embedded", lambda drawn, folder: drawn.figure.draw_without_rendering() or urls)
+        monkeypatch.setattr(
+            reports, "embed_figure", lambda drawn, folder: drawn.figure.draw_without_rendering() or urls
+        )
     for at, ending in enumerate(endings):
         ended(f"method{at}", ending)
     comparison = compare([tmp_path])

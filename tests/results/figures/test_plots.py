@@ -54,7 +54,7 @@ def lines(axes, labels=("AdamW", "Dion")) -> list:
 def test_every_figure_is_drawn_when_the_data_is_there(figures) -> None:
     omitted = {name: drawn.applicable for name, drawn in figures.items() if drawn.figure is None}
     assert omitted == dict.fromkeys(
-        ("nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"),
+        ("multiplier_vs_rungs", "nu_vs_rank", "loss_by_rank", "best_by_workers", "data_shards", "replica_drift"),
         False,
     )
 
