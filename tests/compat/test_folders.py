@@ -249,6 +249,7 @@ def test_rerun_of_a_launch_repeats_the_stored_results(cli, call):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[2:5])
+@pytest.mark.limit(1)
 def test_rerun_of_a_launch_repeats_its_bytes_and_losses_and_says_that_it_times_more_work(cli, call):
     status, _, errors = call("run", "launch", "--out=new")
     assert status == 0, errors

@@ -31,7 +31,7 @@ def on_cpu(on_device):
     return cache(lambda name: on_device(train, METHODS[name], device="cpu"))
 
 
-@pytest.mark.limit(46)
+@pytest.mark.limit(30)
 @pytest.mark.exhaustive(keep=["-inline$", *(f"^{name}-" for name in STACKED)])
 @pytest.mark.parametrize(("name", "engine"), CASES)
 def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, name, engine):

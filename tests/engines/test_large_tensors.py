@@ -81,6 +81,7 @@ def lower_thresholds(monkeypatch, block=5):
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["inline", "stacked"])
 @pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.cover(1)
 def test_fast_paths_keep_parameters_bytes_and_time(name, engine, tmp_path, monkeypatch):
     expected = train(tmp_path / "plain", engine={"name": engine}, **CHANGES[name]).summary
     lower_thresholds(monkeypatch)

@@ -16,7 +16,7 @@ from tests.optim.torchrun import run_torchrun
 EXCHANGES = {"orth_dion": 2, "recipe": 2, "adamw": 1, "powersgd": 2}
 
 
-@pytest.fixture(scope="module", params=["quick", pytest.param("all", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["quick", pytest.param("all", marks=[pytest.mark.slow, pytest.mark.exhaustive])])
 def ranks(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("ranks")
     run_torchrun(4, overlap_checks.__file__, folder, request.param)

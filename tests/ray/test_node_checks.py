@@ -97,6 +97,7 @@ def test_node_with_an_older_cpu_warns_or_is_rejected_on_request(
 
 @pytest.mark.slow
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="this is such an old processor")
+@pytest.mark.exhaustive
 def test_numerics_check_covers_sweep_nodes_and_the_driver(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_run_follows_the_cluster_through_the_loss_of_a_node(tmp_path):
     assert [summary[key] == inline[key] for key in ("params_sha256", "ledger_sha256")] == [True, True]
 
 
+@pytest.mark.exhaustive
 def test_actors_store_their_tensors_at_the_url(tmp_path):
     (tmp_path / "work").mkdir()
     (tmp_path / "work" / "scenario.yaml").write_text(SCENARIO + "schedule: {name: diloco, every: 4}")

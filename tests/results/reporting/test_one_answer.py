@@ -79,6 +79,7 @@ def find_winner(answer, rate):
 @pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore:Not compared alike")  # the policy fsdp holds Orth-Dion's factors back
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.limit(4)
 def test_every_output_gives_the_same_answer(seed, tmp_path, capsys, monkeypatch):
     draw = random.Random(seed)
     # With every second seed, only the baseline reaches its own final loss.
