@@ -13,7 +13,8 @@ SHOWN = 2>&1 | tee -a .venv/install.log | while read -r first second rest; do ca
 	Installing) printf '  %4d s  unpacking\n' $$SECONDS ;; esac; done || { tail -n 30 .venv/install.log >&2; exit 1; }
 # Two processes for two cores. Each file stays in one process, because fixtures such as a Ray cluster are expensive.
 # Keep the order from tests/conftest.py, which starts with the files that share a Ray.
-PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+# After replacing a crashed process, xdist can wait forever before the last tests, so a crash ends the run.
+PYTEST := $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 # Record each test's duration; `python -m tests.slowest_files build/durations/*.xml` adds them up by file.
 DURATIONS = --junitxml build/durations/$@.xml -o junit_family=xunit1
 
