@@ -254,7 +254,7 @@ def _join_parts(words: Mapping[str, str], choice: FlatSettings, labeled: bool) -
     conditions = [key for key in parts if key.partition(".")[0] in _CONDITIONS or key in _VERBATIM]
     method_parts = [" ".join(texts) for key, texts in parts.items() if key not in conditions]
     condition_parts = [" ".join(parts[key]) for key in conditions]
-    method = " + ".join(method_parts) or ("" if labeled else name or "run")
+    method = " + ".join(method_parts) or ("" if labeled and conditions else name or "run")
     return ", ".join(filter(None, [method, *condition_parts]))
 
 
