@@ -125,6 +125,7 @@ def report_command(
 
 
 def split_keys(group_by: str | None) -> list[str] | None:
+    """Parse ``--group-by``."""
     return None if group_by is None else [key.strip() for key in group_by.split(",") if key.strip()]
 
 
@@ -139,12 +140,14 @@ def _print_caveats(comparison: Comparison, with_conditions: bool) -> None:
 
 
 def print_notes(notes: Sequence[str]) -> None:
+    """Print each note once, on standard error."""
     sys.stdout.flush()  # keeps the caveats below the answer when both streams go to one pipe
     for caveat in dict.fromkeys(notes):
         print(wrap(f"Note: {caveat}", "      "), file=sys.stderr)
 
 
 def select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
+    """Return the tables that ``--table`` names. Raise InputError if one is unknown."""
     known = {table.name: table for table in found}
     selected = [*known] if names == ALL else [name.strip() for name in names.split(",")]
     for name in selected:
@@ -156,6 +159,7 @@ def select_tables(found: Sequence[Table], names: str) -> Sequence[Table]:
 
 
 def write_csv(found: Sequence[Table], folder: Path) -> None:
+    """Write a file per table. Raise InputError if that fails."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for table in found:
@@ -192,6 +196,7 @@ def _print_details(found: Sequence[Table], used: UtilizationTable, comparison: C
 
 
 def show_tables(found: Sequence[Table], below_the_first: str = "", show_significance: bool = True) -> None:
+    """Print the tables with their titles and notes."""
     console = Console(width=get_width())
     for table in found:
         console.print(Text(f"\n{table.title}", "bold"))

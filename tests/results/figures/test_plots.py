@@ -223,7 +223,7 @@ def test_one_run_without_retimings_leaves_figures_out_with_a_reason(write_run, t
     assert set(reasons) == {
         "speedup_vs_bandwidth",
         *("time_vs_bandwidth", "best_method", "best_by_workers", "pareto", "nu_vs_steps", "drift_vs_steps"),
-        *("nu_vs_rank", "loss_by_rank", "data_shards", "replica_drift"),
+        *("nu_vs_rank", "loss_by_rank", "data_shards", "replica_drift", "multiplier_vs_rungs"),
     }
     assert "100 Mbit/s" in reasons["time_vs_bandwidth"]
     assert not any("`" in drawn.title + drawn.caption + drawn.reason for drawn in figures.values())
