@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from simdist.errors import InputError, suggest
 from simdist.optim.group_settings import ParamGroup, check_rates, describe_unused_keys, get_default_rates
-from simdist.optim.process_groups import ProcessGroups
 from simdist.optim.roles import (
     HIDDEN_ROLES,
     check_new_parameter,
@@ -36,7 +35,7 @@ class GroupBuilder:
         names: The name of each parameter in ``param_groups``.
         is_partition: Whether the optimizer is one rank's part of a ``ZeroRedundancyOptimizer``, which requires the
             groups that it passes to stay as they are.
-        needs_ddp_check: Whether the next step must check again that the optimizer replaces DDP's whole all-reduce.
+        needs_ddp_check: Whether parameters were replaced since the last step, so that the wrappers may have changed.
     """
 
     #: The group keys that a warning has named. It is a class attribute because earlier pickles lack it.
@@ -122,7 +121,7 @@ class GroupBuilder:
                     f"{', '.join(names[:8])}.{suggest(pattern, names)}"
                 )
 
-    def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]], process_groups: ProcessGroups) -> None:
+    def check_before_step(self, rule: Rule, groups: Sequence[Mapping[str, Any]]) -> None:
         """Check the groups, to which a script can add until it takes a step. Warn once if none has a hidden matrix.
 
         Raises:
@@ -141,9 +140,6 @@ class GroupBuilder:
                 stacklevel=1,
             )
             self._expects_matrices = False
-        if self.needs_ddp_check:
-            process_groups.disable_ddp_reduction(self.names)
-            self.needs_ddp_check = False
 
     def report_unused_keys(self, rule: Rule, groups: Sequence[Mapping[str, Any]], fixed: Mapping[str, Any]) -> None:
         """Warn once about each group key that has no effect. ``fixed`` holds the arguments that no group overrides."""

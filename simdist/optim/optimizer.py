@@ -18,7 +18,6 @@ from torch.utils._pytree import tree_map_only
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
-from simdist.optim.averaging_check import compare_with_neighbor, compute_checksum
 from simdist.optim.backward_overlap import BackwardOverlap
 from simdist.optim.checkpoint_loading import match_groups, select_entries
 from simdist.optim.collectives import AxisGroups, run_program
@@ -29,12 +28,15 @@ from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.rank_state import Entries, ExportedTensors, Origin, gather_entries, select_rank_keys, split_origin
-from simdist.optim.reduction_takeover import disable_fsdp_reduction
+from simdist.optim.reduction_takeover import register_averaging_optimizer
+from simdist.optim.replica_checks import check_gradients_differ, check_weights_agree, compute_checksum, is_check_due
 from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.step_program import StepProgram
-from simdist.optim.wrappers import check_not_replaced, is_called_from
+from simdist.optim.wrapper_control import WrapperControl
+from simdist.optim.wrapper_search import end_searches, start_search
+from simdist.optim.wrappers import check_not_replaced, find_calling_scaler, is_called_from
 from simdist.optimizers import Rule, orth_dion
 from simdist.program import together
 from simdist.program.transfer_labels import ExchangeOptions
@@ -51,6 +53,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     _consolidated: Entries | None = None
     _exported: ExportedTensors | None = None
     _has_compared_gradients = False
+    _exchanges = 0
     _sent_bytes: Mapping[str, int] = {}
 
     def __init__(
@@ -101,11 +104,14 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().__init__(name_parameters(params) if isinstance(params, nn.Module) else params, defaults)
         self._is_constructed = True
         self._builder.check_arguments(rule)
-        modules = [x for x in (params, replicas) if isinstance(x, nn.Module)]
-        hybrid = self._process_groups.accept_hybrid_groups(modules, self._builder.names)
+        model = replicas if isinstance(replicas, nn.Module) else None
+        self._wrappers = WrapperControl(self._process_groups, self._builder.names, module, model)
+        self._wrappers.locate()
+        self._wrappers.check_parameters()
         self._refresh()
-        disable_fsdp_reduction(hybrid)
-        self._process_groups.disable_ddp_reduction(self._builder.names)
+        self._take_over()
+        if self._process_groups.replicas.size > 1 and not self._wrappers.has_wrapper:
+            start_search(self._builder.names, self._inspect_module)
         self._create_overlap()
         if module is not None:
             schedule_role_check(module, self._builder.list_estimates())
@@ -117,6 +123,21 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         They are counted for ring collectives, like the ledger's ``sent_bytes_per_worker``, and without FSDP's own.
         """
         return dict(self._sent_bytes)
+
+    def _take_over(self) -> bool:
+        """Suspend the wrappers' all-reduce, and return whether it has run in the last backward pass."""
+        if "replicas" in self._process_groups.by_axis:
+            register_averaging_optimizer(self)
+        return self._wrappers.take_over()
+
+    def _inspect_module(self, module: nn.Module) -> bool:
+        self._follow_edits()
+        return self._wrappers.inspect(module)
+
+    def _follow_edits(self) -> None:
+        self._builder.follow_edits(self.rule, self.param_groups)
+        if self._builder.needs_ddp_check:
+            self._wrappers.locate()
 
     def _create_overlap(self) -> None:
         """Let buckets start during the backward pass, if there are several and nothing needs all gradients at once."""
@@ -150,7 +171,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     def _refresh(self, *, collective: bool = False) -> None:
         """Apply the script's edits of ``param_groups``, ``state`` and the parameters."""
-        self._builder.follow_edits(self.rule, self.param_groups)
+        self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
     def _list_targets(self, stacks: Sequence[ParamStack] | None = None) -> list[Target]:
@@ -161,7 +182,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _step_supports_amp_scaling(self) -> bool:
         """Whether ``GradScaler`` leaves skipping to :meth:`step`, because only some replicas may overflow."""
         # Lightning also reads this flag, and would reject gradient clipping.
-        return self._process_groups.replicas.size > 1 and is_called_from("torch.amp.grad_scaler")
+        return self._process_groups.replicas.size > 1 and find_calling_scaler() is not None
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -170,7 +191,13 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             loss = None if closure is None else closure()
         self._refresh(collective=True)
         names, groups = self._builder.names, self._process_groups
-        self._builder.check_before_step(self.rule, self.param_groups, groups)
+        self._builder.check_before_step(self.rule, self.param_groups)
+        end_searches(names.keys())
+        if self._builder.needs_ddp_check:
+            self._wrappers.check_parameters()
+            self._builder.needs_ddp_check = False
+        # A wrapper that came after the first step, or that another optimizer has used, has averaged once more.
+        are_averaged = self._take_over()
         groups.check_late_start()
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         fixed |= {"buckets": self._cache.buckets}
@@ -178,6 +205,9 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         is_finite = not isinstance(found_inf, Tensor) or unscale_gradients(names, groups, found_inf, scale)
         grads = collect_gradients(self._cache.stacks, groups, self._find_unused) if is_finite else {}
+        if not is_finite and (scaler := find_calling_scaler()) is not None:
+            for flag in scaler._found_inf_per_device(self).values():
+                flag.fill_(1)  # so that all replicas keep the same scale
         if is_finite and self._encoding is not None and not read_step(self.state):  # groups can be added until now
             self._encoding.check_groups(self._list_targets())
         if self._module is not None and (module := self._module()) is not None:
@@ -186,9 +216,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
                 check_not_replaced(module, names)
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
-        programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
-        if is_finite:
-            self._commit(programs or [self._run_step(stacks, grads)])
+        with self._compare_replicas(grads, are_averaged):
+            programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
+            if is_finite:
+                self._commit(programs or [self._run_step(stacks, grads)])
         for views in self._cache.views:
             views.publish(self.state, stepped=views in active)
         self._consolidated = None
@@ -203,15 +234,23 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> StepProgram:
         program = self._prepare_step(stacks, self._begin_encoding())
         run = program.run_in_turn if self._cache.buckets is None else program.run_in_exchanges
-        groups = self._process_groups.by_axis
-        with ExitStack() as checks:
-            is_due = self._process_groups.replicas.size > 1 and not self._has_compared_gradients
-            is_due = is_due and not getattr(groups["replicas"], "has_placeholders", False)
-            if is_due and (checksum := compute_checksum(grads.values())) > 0:
-                self._has_compared_gradients = True
-                checks.enter_context(compare_with_neighbor(checksum, groups["replicas"]))
-            run(grads, groups)
+        run(grads, self._process_groups.by_axis)
         return program
+
+    @contextmanager
+    def _compare_replicas(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
+        """Warn if the replicas have equal gradients in the first exchange, or other weights in one of a few."""
+        with ExitStack() as checks:
+            if grads and self._process_groups.can_compare_replicas:
+                replicas = self._process_groups.by_axis["replicas"]
+                self._exchanges += 1
+                if is_check_due(self._exchanges):
+                    checks.enter_context(check_weights_agree(compute_checksum(grads.keys()), replicas, self._exchanges))
+                is_due = not (self._has_compared_gradients or (are_averaged and self._exchanges == 1))
+                if is_due and (checksum := compute_checksum(grads.values())):
+                    self._has_compared_gradients = True
+                    checks.enter_context(check_gradients_differ(checksum, replicas))
+            yield
 
     def _commit(self, programs: Sequence[StepProgram]) -> None:
         for program in programs:
@@ -272,13 +311,15 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
                 views.publish(self.state)
             # A copy of DDP has no hook, and is still incomplete here if its module refers to this optimizer.
             self._builder.needs_ddp_check = True
+            self._wrappers = WrapperControl(self._process_groups, self._builder.names, None, None)
             if hasattr(self._process_groups.ddp, "reducer"):
-                self._process_groups.disable_ddp_reduction(self._builder.names)
+                self._take_over()
             self._create_overlap()
 
     def __copy__(self) -> RuleOptimizerBase:
         copy = object.__new__(type(self))
         copy.__setstate__({**self.__getstate__(), "state": self.state})
+        copy._wrappers = self._wrappers
         return copy
 
     def state_dict(self) -> dict[str, Any]:
@@ -362,7 +403,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         state_dict = dict(state_dict)
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             state_dict = pre_hook(self, state_dict) or state_dict
-        self._builder.follow_edits(self.rule, self.param_groups)
+        self._follow_edits()
         saved_groups, origin = split_origin(state_dict["param_groups"])
         groups = match_groups(self.rule, self.param_groups, saved_groups)
         keys = chain.from_iterable(group["params"] for group in saved_groups)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import warnings
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from copy import deepcopy
-from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -21,12 +19,7 @@ from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
 from simdist.optim.collectives import AxisGroups, run_program
 from simdist.optim.param_stack import find_split_dims
-from simdist.optim.reduction_takeover import (
-    disable_ddp_reduction,
-    find_fsdp_replicas,
-    require_parameters,
-    watch_ddp_modules,
-)
+from simdist.optim.reduction_takeover import find_fsdp_replicas
 from simdist.program import Axis, Worker
 from simdist.program.mesh import Mesh
 from simdist.program.transfer_labels import DEFAULT_OPTIONS, ExchangeOptions, Label
@@ -41,11 +34,13 @@ class ProcessGroups:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
         replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
         by_axis: The process group of each axis, by name.
+        hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
 
     #: Class attributes, because earlier pickles lack them.
     _options = DEFAULT_OPTIONS
-    _hybrid_params: frozenset[Tensor] = frozenset()
+    hybrid_params: frozenset[Tensor] = frozenset()
+    _required_key: str | None = None
     _waiting_key: str | None = None
 
     def __init__(self, replicas: Replicas, options: ExchangeOptions = DEFAULT_OPTIONS) -> None:
@@ -54,7 +49,7 @@ class ProcessGroups:
         group: object = replicas
         if isinstance(replicas, nn.Module):
             self.ddp = next((m for m in replicas.modules() if isinstance(m, DistributedDataParallel)), None)
-            group = _find_replica_group(replicas) if self.ddp is None else self.ddp.process_group
+            group = find_replica_group(replicas) if self.ddp is None else self.ddp.process_group
             self._waiting_key = None if dist.is_initialized() else "replicas"
         elif isinstance(replicas, DeviceMesh) and replicas.ndim == 1:
             group = replicas.get_group()
@@ -79,6 +74,7 @@ class ProcessGroups:
 
     def require_replicas(self, key: str) -> None:
         """Raise InputError if the setting ``key`` would be ignored because the gradients arrive averaged."""
+        self._required_key = key
         if not dist.is_initialized():
             self._waiting_key = key
         elif "replicas" not in self.by_axis and dist.get_world_size() > 1:
@@ -97,40 +93,24 @@ class ProcessGroups:
             )
         self._waiting_key = None
 
-    def accept_hybrid_groups(self, modules: Sequence[nn.Module], params: Collection[Tensor]) -> list[Any]:
-        """Return FSDP2's parameter groups that span these replicas, for an optimizer that updates ``params``.
+    def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
+        """Synchronize over ``group`` from now on. Raise InputError if it is None and a setting needs replicas."""
+        self.by_axis.pop("replicas", None)
+        if group is not None:
+            self.by_axis["replicas"] = group
+        self.replicas = self._make_axis("replicas")
+        if self._required_key is not None:
+            self.require_replicas(self._required_key)
 
-        Raises:
-            InputError: If those groups have other trainable parameters.
-        """
-        found = {group: peers for module in modules for group, peers in find_fsdp_replicas(module).items()}
-        groups = [group for group, peers in found.items() if self._is_replica_group(peers)]
-        self._hybrid_params = frozenset(one.sharded_param for group in groups for one in group.fsdp_params)
-        members = (pair for module in modules for pair in module.named_parameters() if pair[1] in self._hybrid_params)
-        require_parameters(members, params, "an HSDP module")
-        return groups
-
-    def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
-        """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``, which may change later.
-
-        Raises:
-            InputError: If the DDP module that was given has other trainable parameters.
-        """
-        if self.ddp is not None:
-            disable_ddp_reduction(self.ddp, params)
-        if self.replicas.size > 1:
-            watch_ddp_modules(self, partial(ProcessGroups._adopt_ddp, params=params))
-
-    def _adopt_ddp(self, ddp: DistributedDataParallel, params: Collection[Tensor]) -> None:
-        if any(param in params for param in ddp.parameters()) and self._is_replica_group(ddp.process_group):
-            # A module that must keep its own reduction is reported by the check for averaged gradients.
-            with suppress(InputError, RuntimeError):
-                disable_ddp_reduction(ddp, params)
-                self.ddp = ddp
-
-    def _is_replica_group(self, group: dist.ProcessGroup) -> bool:
+    def is_replica_group(self, group: dist.ProcessGroup) -> bool:
+        """Return whether ``group`` has the ranks of the replicas."""
         own = self.by_axis.get("replicas")
         return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
+
+    @property
+    def can_compare_replicas(self) -> bool:
+        """Whether there are several replicas, and their tensors have real values."""
+        return self.replicas.size > 1 and not getattr(self.by_axis["replicas"], "has_placeholders", False)
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
         """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.
@@ -149,7 +129,7 @@ class ProcessGroups:
             )
         if "replicas" in self.by_axis:
             peers = set(dist.get_process_group_ranks(self.by_axis["replicas"]))
-            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1 and param not in self._hybrid_params:
+            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1 and param not in self.hybrid_params:
                 raise InputError(
                     f"replicas: got the ranks {sorted(common)}, over which FSDP already reduces {name!r}; expected "
                     "replicas=model on an HSDP mesh, or no replicas"
@@ -214,7 +194,7 @@ class ProcessGroups:
         return Axis.from_rank(name, group.size(), group.rank(), Label(options=self._options))
 
 
-def _find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
+def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
     """Return the ranks that hold copies of a model that has no DDP wrapper, or none yet."""
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)

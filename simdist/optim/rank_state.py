@@ -72,7 +72,9 @@ def gather_entries(entries: Entries, group: dist.ProcessGroup, *, over_shards: b
     own = [{key: x for key, x in entry.items() if marker in str(key)} for entry in entries.values()]
     if not any(own):
         return entries
-    sent = tree_map_only(Tensor, lambda x: to_local(x).cpu(), own)
+    sent = tree_map_only(
+        Tensor, lambda x: to_local(x).to("cpu", copy=True), own
+    )  # a view would be sent with its whole stack
     received: list[Any] = [[] for _ in range(group.size())]
     if to_all:
         dist.all_gather_object(received, sent, group)

@@ -1,77 +1,141 @@
-"""Disabling of the all-reduce by which DDP and FSDP2 average gradients over replicas, so that an optimizer can."""
+"""Suspension of the all-reduce by which DDP and FSDP2 average gradients over replicas, while an optimizer does that.
 
-from __future__ import annotations
+The all-reduce resumes when another optimizer steps on the same parameters. Only steps and forward passes change who
+averages, because all ranks take those in the same order, whereas each collects its garbage at another time.
+"""
 
-from collections.abc import Callable, Collection, Iterable
-from typing import Any
+import warnings
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, HSDPMeshInfo
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from simdist.errors import InputError
+from simdist.launcher.torch_versions import SUPPORTED_TORCH
+from simdist.optim.param_stack import to_local
+from simdist.optim.wrapper_search import end_searches
 
-#: DDP accepts only one communication hook, but a script may create several optimizers for a model, one after another.
-_HOOKED: WeakSet[DistributedDataParallel] = WeakSet()
-#: The process group over which each of FSDP's parameter groups was reduced, until :func:`disable_fsdp_reduction`.
-_REPLICATED: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
-#: The DDP modules created since this module was imported, with the hook that offers each in its first forward pass.
-_WRAPPERS: WeakKeyDictionary[DistributedDataParallel, RemovableHandle | None] = WeakKeyDictionary()
-_WATCHERS: WeakKeyDictionary[Any, Callable[[Any, DistributedDataParallel], None]] = WeakKeyDictionary()
+#: A DDP module, or one of FSDP2's groups of parameters that are gathered and reduced together.
+Wrapper: TypeAlias = Any
 
 
-def watch_ddp_modules(owner: Any, callback: Callable[[Any, DistributedDataParallel], None]) -> None:
-    """Call ``callback(owner, ddp)`` for each DDP module that exists, and for each later one while ``owner`` lives.
+@dataclass
+class _Reduction:
+    """A wrapper's all-reduce over ``replicas``. ``hybrid`` is FSDP2's own description of an HSDP mesh."""
 
-    Trainers wrap the model themselves, before or after the optimizer is created, and never show it the wrapper.
-    """
-    _WATCHERS[owner] = callback
-    for ddp in list(_WRAPPERS):
-        if hasattr(ddp, "reducer"):
-            callback(owner, ddp)
+    replicas: dist.ProcessGroup
+    hybrid: HSDPMeshInfo | None = None
+    is_suspended: bool = False
 
 
-def _record_wrapper(parent: nn.Module, name: str, _: nn.Module | None) -> None:
-    if name == "module" and isinstance(parent, DistributedDataParallel):
-        # The constructor has yet to create the reducer.
-        hook = parent.register_forward_pre_hook(torch.compiler.disable(_offer_wrapper)) if _WATCHERS else None
-        _WRAPPERS[parent] = hook
+_REDUCTIONS: WeakKeyDictionary[Wrapper, _Reduction] = WeakKeyDictionary()
+_AVERAGING_OPTIMIZERS: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
-def _offer_wrapper(ddp: DistributedDataParallel, _: Any) -> None:
-    if (hook := _WRAPPERS.get(ddp)) is not None:
-        hook.remove()
-        for owner, callback in list(_WATCHERS.items()):
-            callback(owner, ddp)
+def register_averaging_optimizer(optimizer: torch.optim.Optimizer) -> None:
+    """Declare that ``optimizer`` takes each replica's own gradients. All others get the mean."""
+    _AVERAGING_OPTIMIZERS.add(optimizer)
+    _watch_optimizer_steps()
 
 
-nn.modules.module.register_module_module_registration_hook(_record_wrapper)
-
-
-def disable_ddp_reduction(ddp: DistributedDataParallel, params: Collection[Tensor]) -> None:
-    """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``.
-
-    Unlike ``no_sync``, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
+def suspend_reduction(wrapper: Wrapper) -> bool:
+    """Make a wrapper leave each replica its own gradients, and return whether it has averaged them so far.
 
     Raises:
-        InputError: If the model has other trainable parameters, whose replicas would diverge.
-        RuntimeError: If the script has registered a communication hook of its own.
+        RuntimeError: If the script has given DDP a communication hook of its own.
     """
-    require_parameters(ddp.module.named_parameters(), params, "a DDP module")
-    if ddp not in _HOOKED:
-        ddp.register_comm_hook(None, noop_hook)
-        _HOOKED.add(ddp)
+    if wrapper not in _REDUCTIONS and isinstance(wrapper, DistributedDataParallel):
+        # Unlike no_sync, a hook keeps DDP's buffer broadcasts and its handling of unused parameters.
+        reduction = _Reduction(wrapper.process_group)
+        wrapper.register_comm_hook(reduction, _reduce_bucket)
+        _REDUCTIONS[wrapper] = reduction
+    elif wrapper not in _REDUCTIONS:
+        _check_torch_version()
+        _REDUCTIONS[wrapper] = _Reduction(wrapper.mesh_info.replicate_process_group, wrapper.mesh_info)
+    has_averaged = not _REDUCTIONS[wrapper].is_suspended
+    if has_averaged:
+        _set_suspended(wrapper, True)
+    return has_averaged
 
 
-def list_fsdp_groups(module: nn.Module) -> list[Any]:
+# DDP compares the annotations with classes, so they must not be strings.
+def _reduce_bucket(state: _Reduction, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    return noop_hook(None, bucket) if state.is_suspended else allreduce_hook(state.replicas, bucket)
+
+
+def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
+    reduction = _REDUCTIONS[wrapper]
+    reduction.is_suspended = is_suspended
+    if (hybrid := reduction.hybrid) is None:
+        return
+    # FSDP2 has no public way: set_requires_all_reduce(False) also withholds the gradients, and a hook from
+    # set_all_reduce_hook runs after the all-reduce.
+    mesh_info: FSDPMeshInfo = hybrid
+    if is_suspended:
+        mesh_info = FSDPMeshInfo.__new__(FSDPMeshInfo)
+        vars(mesh_info).update(vars(hybrid), replicate_mesh_dim=None)
+    if wrapper.post_forward_mesh_info == wrapper.mesh_info:
+        wrapper.post_forward_mesh_info = mesh_info
+    wrapper.mesh_info = mesh_info
+    # The optimizer averages over the replicas what FSDP would have summed before dividing by this factor.
+    if (factor := getattr(wrapper, "gradient_divide_factor", None)) is not None:
+        size = hybrid.replicate_mesh_size
+        wrapper.gradient_divide_factor = factor / size if is_suspended else factor * size
+
+
+def _check_torch_version() -> None:
+    if ".".join(torch.__version__.split(".")[:2]) not in SUPPORTED_TORCH:
+        warnings.warn(
+            f"replicas: under HSDP, the optimizer replaces a private part of FSDP2, which is known for torch "
+            f"{SUPPORTED_TORCH[0]} to {SUPPORTED_TORCH[-1]}, not {torch.__version__}. To avoid that, shard over "
+            "mesh['shard'] and pass replicas=mesh['replicate']",
+            stacklevel=1,
+        )
+
+
+@cache
+def _watch_optimizer_steps() -> None:
+    register_optimizer_step_pre_hook(torch.compiler.disable(_resume_reductions))
+
+
+def _resume_reductions(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """Give an optimizer that expects mean gradients those of this step, and let the wrappers average from now on."""
+    # A wrapper such as Lookahead shares the groups of the optimizer inside it.
+    own_groups = {id(group) for one in _AVERAGING_OPTIMIZERS for group in one.param_groups}
+    if any(id(group) in own_groups for group in optimizer.param_groups):
+        return
+    params = {param for group in optimizer.param_groups for param in group["params"]}
+    end_searches(params)
+    for wrapper, reduction in list(_REDUCTIONS.items()):
+        if not reduction.is_suspended or params.isdisjoint(members := list_wrapped_parameters(wrapper)):
+            continue
+        _set_suspended(wrapper, False)
+        with torch.no_grad():
+            for grad in (to_local(param.grad) for param in members if param.grad is not None):
+                dist.all_reduce(grad.div_(reduction.replicas.size()), group=reduction.replicas)
+
+
+def list_wrapped_parameters(wrapper: Wrapper) -> list[Tensor]:
+    """Return the parameters whose gradients a wrapper reduces."""
+    if isinstance(wrapper, DistributedDataParallel):
+        return list(wrapper.parameters())
+    return [one.sharded_param for one in wrapper.fsdp_params]
+
+
+def list_fsdp_groups(module: nn.Module) -> list[Wrapper]:
     """Return FSDP2's groups of parameters that are gathered and reduced together."""
-    groups: list[Any] = []
+    groups: list[Wrapper] = []
     for unit in module.modules():
         if isinstance(unit, FSDPModule):
             state: Any = unit._get_fsdp_state()
@@ -80,33 +144,15 @@ def list_fsdp_groups(module: nn.Module) -> list[Any]:
     return [group for group in dict.fromkeys(groups) if group is not None]
 
 
-def find_fsdp_replicas(module: nn.Module) -> dict[Any, dist.ProcessGroup]:
+def find_fsdp_replicas(module: nn.Module) -> dict[Wrapper, dist.ProcessGroup]:
     """Return the process group of the replicas for each of FSDP2's parameter groups that is on an HSDP mesh."""
     replicas = {}
     for group in list_fsdp_groups(module):
-        if isinstance(group.mesh_info, HSDPMeshInfo):
+        if group in _REDUCTIONS:
+            replicas[group] = _REDUCTIONS[group].replicas
+        elif isinstance(group.mesh_info, HSDPMeshInfo):
             replicas[group] = group.mesh_info.replicate_process_group
-        elif group in _REPLICATED:
-            replicas[group] = _REPLICATED[group]
     return replicas
-
-
-def disable_fsdp_reduction(groups: Iterable[Any]) -> None:
-    """Make FSDP2's parameter ``groups`` reduce only within a replica.
-
-    FSDP2 has no setting for this: ``set_requires_all_reduce(False)`` also withholds the gradients.
-    """
-    for group in groups:
-        if not isinstance(hybrid := group.mesh_info, HSDPMeshInfo):
-            continue
-        _REPLICATED[group] = hybrid.replicate_process_group
-        group.mesh_info = FSDPMeshInfo.__new__(FSDPMeshInfo)
-        vars(group.mesh_info).update(vars(hybrid), replicate_mesh_dim=None)
-        if group.post_forward_mesh_info == hybrid:
-            group.post_forward_mesh_info = group.mesh_info
-        # The optimizer averages over the replicas what FSDP would have summed before dividing by this factor.
-        if getattr(group, "gradient_divide_factor", None) is not None:
-            group.gradient_divide_factor /= hybrid.replicate_mesh_size
 
 
 def require_parameters(members: Iterable[tuple[str, Tensor]], params: Collection[Tensor], wrapper: str) -> None:

@@ -162,6 +162,7 @@ class StackCache:
             all(layout.groups.get(param) == index for param in stack.params.values())
             and layout.roles[index] == self._layout.roles[index]
             and have_same_layout(layout.rules[index], self._layout.rules[index])
+            and stack.worker.mesh.replicas.size == self._process_groups.replicas.size
             and stack.formats == stack.read_formats()
             and not views.is_edited(state)
         )

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Collection, Mapping
 
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 
 from simdist.errors import InputError
 from simdist.optimizers import Rule
@@ -19,6 +20,12 @@ FLATTENED_HINT = (
 def is_called_from(module: str) -> bool:
     """Return whether ``module`` is on the call stack, for wrappers that do not identify themselves in any argument."""
     return any(frame.f_globals.get("__name__") == module for frame, _ in traceback.walk_stack(inspect.currentframe()))
+
+
+def find_calling_scaler() -> GradScaler | None:
+    """Return the ``GradScaler`` on the call stack, which passes its optimizer only copies of its flags."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return next((one.f_locals["self"] for one in frames if one.f_code is GradScaler.step.__code__), None)
 
 
 def accepts_flat_params(rule: Rule) -> bool:

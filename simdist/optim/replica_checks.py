@@ -1,0 +1,79 @@
+"""Checks that the replicas have equal weights, and gradients that nothing else has averaged.
+
+Checksums pass through the process group's key-value store, so they add no collective to a step.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from simdist.optim.param_stack import to_local
+
+#: The elements of each tensor that a checksum reads at most.
+_SAMPLES = 4096
+_MAX_INTERVAL = 1024
+
+
+def is_check_due(count: int) -> bool:
+    """Return whether to compare the weights before the ``count``-th exchange: 1, 2, 4, ... and then every 1,024th."""
+    return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
+
+
+def compute_checksum(tensors: Collection[Tensor]) -> int:
+    """Return a number that is equal for equal shards on any device, and zero if the sampled elements are."""
+    sums = []
+    for x in map(to_local, tensors):
+        sample = x.detach().flatten()[:: x.numel() // _SAMPLES | 1].clone(memory_format=torch.contiguous_format)
+        sums.append(sample.view(torch.int16).sum())
+    return int(torch.stack([one.to(sums[0].device) for one in sums]).sum()) if sums else 0
+
+
+@contextmanager
+def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterator[None]:
+    """Warn if the next replica's gradients have the same checksum. The body must run a collective over ``replicas``."""
+    is_equal = _publish("gradients", checksum, replicas)
+    yield
+    if is_equal():
+        warnings.warn(
+            "replicas: the gradients are equal on two replicas, so they arrive already averaged, or the replicas read "
+            "the same batches. The optimizer's messages then add to an all-reduce instead of replacing it. Pass the "
+            "DDP module as replicas, with all of its parameters in this optimizer and no communication hook",
+            stacklevel=1,
+        )
+
+
+@contextmanager
+def check_weights_agree(checksum: int, replicas: dist.ProcessGroup, count: int) -> Iterator[None]:
+    """Warn if the next replica's weights have another checksum. The body must run a collective over ``replicas``."""
+    is_equal = _publish("weights", checksum, replicas)
+    yield
+    if is_equal() is not False:
+        return
+    cause = (
+        "They were equal at first, so something differs between ranks: the learning rate, as when a scheduler skips a "
+        "step on some of them, a change that the script makes to the weights, or the kind of processor"
+    )
+    if count == 1:
+        cause = "Start them equal: use the same seed or checkpoint on all ranks, or wrap the model in DDP"
+    warnings.warn(f"replicas: the weights of two replicas differ, and steps keep the difference. {cause}", stacklevel=1)
+
+
+def _publish(topic: str, checksum: int, replicas: dist.ProcessGroup) -> Callable[[], bool | None]:
+    """Store this rank's checksum, and return a function that tells whether the next replica's is equal.
+
+    That is None if the next replica has not yet stored one, which a collective in between rules out.
+    """
+    store = dist.distributed_c10d._get_process_group_store(replicas)
+    own = replicas.rank()
+    other = (own + 1) % replicas.size()
+    # Unlike set, add waits for the store's answer.
+    prefix = f"simdist/{topic}/{store.add(f'simdist/{topic}/count/{own}', 1)}"
+    store.add(f"{prefix}/{own}/{checksum}", 1)
+    store.add(f"{prefix}/{own}", 1)
+    return lambda: store.check([f"{prefix}/{other}/{checksum}"]) if store.check([f"{prefix}/{other}"]) else None

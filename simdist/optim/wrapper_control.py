@@ -1,0 +1,104 @@
+"""The DDP and FSDP2 wrappers of one optimizer's model, whose all-reduce over replicas it replaces."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+
+from simdist.errors import InputError
+from simdist.optim.process_groups import ProcessGroups, find_replica_group
+from simdist.optim.reduction_takeover import (
+    Wrapper,
+    find_fsdp_replicas,
+    list_wrapped_parameters,
+    require_parameters,
+    suspend_reduction,
+)
+from simdist.optim.wrapper_search import list_new_wrappers, watch_new_wrappers
+
+
+class WrapperControl:
+    """Finds the wrappers that span the replicas of ``groups``, and suspends their all-reduce.
+
+    Args:
+        params: The optimizer's parameters, which may change later.
+        module: The module from which they come, if known.
+        replicas: The model, if that was given to stand for the replicas.
+    """
+
+    def __init__(
+        self, groups: ProcessGroups, params: Collection[Tensor], module: nn.Module | None, replicas: nn.Module | None
+    ) -> None:
+        self._groups = groups
+        self._params = params
+        self._modules = [weakref.ref(one) for one in (module, replicas) if one is not None]
+        self._model = weakref.ref(replicas) if replicas is not None and dist.is_initialized() else None
+        self._hybrid: weakref.WeakKeyDictionary[Wrapper, None] = weakref.WeakKeyDictionary()
+        self._adopted: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        self._seen: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+        if groups.replicas.size > 1:
+            watch_new_wrappers()
+
+    @property
+    def has_wrapper(self) -> bool:
+        """Whether the model is known to be wrapped, so that there is nothing to search for."""
+        return self._groups.ddp is not None or any(isinstance(param, DTensor) for param in self._params)
+
+    def locate(self) -> None:
+        """Find the replicas and the HSDP mesh, which change if a trainer shards the model after creating this."""
+        groups = self._groups
+        if self._model is not None and (model := self._model()) is not None and groups.ddp is None:
+            groups.replace_replicas(find_replica_group(model))
+        found = {unit: peers for module in self._list_modules() for unit, peers in find_fsdp_replicas(module).items()}
+        self._hybrid = weakref.WeakKeyDictionary({unit: None for unit in found if groups.is_replica_group(found[unit])})
+        groups.hybrid_params = frozenset(param for unit in self._hybrid for param in list_wrapped_parameters(unit))
+
+    def check_parameters(self) -> None:
+        """Raise InputError if a wrapper has trainable parameters that are not in the optimizer."""
+        named = (pair for module in self._list_modules() for pair in module.named_parameters())
+        hybrid = self._groups.hybrid_params
+        require_parameters((pair for pair in named if pair[1] in hybrid), self._params, "an HSDP module")
+        if self._groups.ddp is not None:
+            require_parameters(self._groups.ddp.module.named_parameters(), self._params, "a DDP module")
+
+    def take_over(self) -> bool:
+        """Suspend the all-reduce of every known wrapper, and return whether any has averaged gradients so far.
+
+        Raises:
+            RuntimeError: If the DDP module that was given has a communication hook of its own.
+        """
+        wrappers = [one for one in (self._groups.ddp, *self._adopted, *self._hybrid) if one is not None]
+        has_averaged = [suspend_reduction(wrapper) for wrapper in wrappers]
+        return any([self._adopt(list_new_wrappers()), *has_averaged])
+
+    def inspect(self, module: nn.Module) -> bool:
+        """Take over the wrappers in a module that is about to run, and return whether the search can pause."""
+        if not any(param in self._params for param in module.parameters()):
+            return False
+        self._adopt(one for one in module.modules() if isinstance(one, DistributedDataParallel))
+        self.check_parameters()
+        self.take_over()
+        return self.has_wrapper or torch.is_grad_enabled()
+
+    def _adopt(self, candidates: Iterable[DistributedDataParallel]) -> bool:
+        has_averaged = False
+        for ddp in [one for one in candidates if one not in self._seen]:
+            self._seen.add(ddp)
+            if any(x in self._params for x in ddp.parameters()) and self._groups.is_replica_group(ddp.process_group):
+                # A module that must keep its own reduction is reported by the check for averaged gradients.
+                with suppress(InputError, RuntimeError):
+                    require_parameters(ddp.module.named_parameters(), self._params, "a DDP module")
+                    has_averaged |= suspend_reduction(ddp)
+                    self._adopted.add(ddp)
+                    self._groups.ddp = ddp
+        return has_averaged
+
+    def _list_modules(self) -> list[nn.Module]:
+        return [module for reference in self._modules if (module := reference()) is not None]
