@@ -55,9 +55,9 @@ def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
     return torch.cat([part @ b for part in a.split(replicas)])
 
 
-def iter_blocks(shape: Sequence[int]) -> Iterator[tuple[int | slice, ...]]:
-    """Yield indices that cut a tensor into blocks of at most ``BLOCK_ELEMENTS`` elements per thread."""
-    size = BLOCK_ELEMENTS * torch.get_num_threads()
+def iter_blocks(shape: Sequence[int], size: int | None = None) -> Iterator[tuple[int | slice, ...]]:
+    """Yield indices that cut a tensor into blocks of at most ``size`` elements, or ``BLOCK_ELEMENTS`` per thread."""
+    size = size or BLOCK_ELEMENTS * torch.get_num_threads()
     dim = next(dim for dim in range(len(shape)) if prod(shape[dim + 1 :]) <= size)
     length = size // prod(shape[dim + 1 :])
     for *outer, start in product(*map(range, shape[:dim]), range(0, shape[dim], length)):

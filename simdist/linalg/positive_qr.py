@@ -40,12 +40,12 @@ def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
     """
     matrix_dims = (-3, -2, -1) if blocks else (-2, -1)
     finite = torch.isfinite(w).all(dim=-1, keepdim=True).all(dim=-2, keepdim=True)
-    w = torch.where(finite, w, torch.zeros_like(w))
+    w = torch.where(finite, w, torch.zeros_like(w))  # a copy, which is overwritten below to save memory
     tolerance = 2 * infer_precision(w)
     w = w.double()
     largest = w.abs().amax(dim=matrix_dims, keepdim=True)
     scale = torch.where(largest > 0, largest, torch.ones_like(largest))  # avoid overflow and underflow of squares
-    columns = w / scale
+    columns = w.div_(scale)
     norms = torch.linalg.vector_norm(columns, dim=-2, keepdim=True)
     floor = noise * torch.linalg.vector_norm(norms, dim=matrix_dims, keepdim=True)
     above_noise, min_norm = (norms > floor) & finite, torch.maximum(floor, tolerance * norms)
@@ -53,13 +53,15 @@ def positive_qr(w: Tensor, noise: float, blocks: bool = False) -> PositiveQR:
     diagonal = upper.diagonal(dim1=-2, dim2=-1).unsqueeze(-2)
     signs = torch.where(diagonal >= 0, 1.0, -1.0).to(q)
     ok = (above_noise & (diagonal.abs() > min_norm)).all(dim=-1, keepdim=True)
-    q, upper, keep = q * signs, upper * signs.mT, above_noise
+    q = q.mul_(signs)
+    upper = upper * signs.mT
+    keep = above_noise
     # This branch only saves time: well-conditioned matrices get the same values either way.
     if not decide(ok.all(), planned=True):
         fallback = _gram_schmidt(columns, min_norm, above_noise)
         q, upper = torch.where(ok, q, fallback.q), torch.where(ok, upper, fallback.upper)
         keep = torch.where(ok, keep, fallback.keep)
-    return PositiveQR(torch.where(keep, q, torch.zeros_like(q)), mask_with_identity(keep, upper * scale), keep)
+    return PositiveQR(q.masked_fill_(~keep, 0.0), mask_with_identity(keep, upper * scale), keep)
 
 
 def _gram_schmidt(columns: Tensor, min_norm: Tensor, above_noise: Tensor) -> PositiveQR:

@@ -1,9 +1,9 @@
 """Updates that start during the backward pass, so that their messages travel while it still computes.
 
-A hook counts each parameter's gradients. Once those of a bucket have arrived as often as in the previous step, a thread
-computes the bucket's update from copies, on process groups of its own. Nothing is written before ``step()``, which
-keeps the results only if no rank has changed a gradient, a weight or a setting since. Otherwise it computes the step
-again, so the updates never depend on the overlap.
+A hook counts each parameter's gradients. Once those of a bucket have arrived as often as in the previous step, and the
+bucket before it has started, it sends its messages on process groups of its own. Nothing is written before ``step()``,
+which keeps the results only if no rank has changed an input since. Otherwise it computes the step again, so the
+updates never depend on the overlap.
 """
 
 from __future__ import annotations
@@ -11,31 +11,32 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import Future
-from contextlib import nullcontext
-from threading import Thread
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, cast
 
 import torch
 from torch import Tensor
 
-from simdist.optim.collectives import AxisGroups
+from simdist.optim.bucket_groups import copy_groups
+from simdist.optim.collectives import AxisGroups, ProgramRun
 from simdist.optim.encoding import Encoding
-from simdist.optim.param_stack import ParamStack, UpdateSettings
+from simdist.optim.ordered_runs import OrderedRun, wait_for_issuing
+from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.process_groups import ProcessGroups
 from simdist.optim.step_program import StepProgram
-from simdist.program.purity_checks import skip_purity_checks
 
 #: The overlap is given up once this many steps, and this share of all, had to be repeated.
 _MAX_REPEATS = 2
 _MAX_REPEATED_SHARE = 0.1
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class StepSource(Protocol):
     """The optimizer whose steps are started early."""
 
-    def _prepare_step(self, stacks: Sequence[ParamStack], encoding: Encoding | None) -> StepProgram: ...
+    def _prepare_step(
+        self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
+    ) -> StepProgram: ...
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool: ...
 
@@ -43,29 +44,34 @@ class StepSource(Protocol):
 
 
 class _StartedBucket(NamedTuple):
+    """A bucket's step, with the parameters whose gradients it has read, and the checksums of all that it has read."""
+
     program: StepProgram
-    grads: dict[Tensor, Tensor]
-    done: Future[None]
+    ordered: OrderedRun
+    params: list[Tensor]
+    checksums: Tensor | None
 
 
 class BackwardOverlap:
-    """The hooks, threads and process groups with which an optimizer updates its buckets during the backward pass.
+    """The hooks with which an optimizer starts its buckets during the backward pass.
 
-    All ranks must call :meth:`finish` and then :meth:`expect` in each step.
+    In each step, all ranks must call :meth:`catch_up`, :meth:`finish` and :meth:`expect`, in this order.
     """
 
     def __init__(self, source: StepSource, groups: ProcessGroups) -> None:
         self._source = weakref.ref(source)
         self._groups = groups
-        self._own_groups: dict[int, AxisGroups] = {}
+        self._own_groups: list[AxisGroups] = []
         self._hooks: dict[Tensor, torch.utils.hooks.RemovableHandle] = {}
         weakref.finalize(self, _remove_hooks, self._hooks)
         self._arrivals: Counter[Tensor] = Counter()
         self._expected: Counter[Tensor] = Counter()
-        self._stacks: dict[int, list[ParamStack]] = {}
+        self._stacks: list[list[ParamStack]] = []
         self._bucket_of: dict[Tensor, int] = {}
-        self._awaited: dict[int, set[Tensor]] = {}
-        self._started: dict[int, _StartedBucket] = {}
+        self._awaited: list[set[Tensor]] = []
+        self._started: list[_StartedBucket] = []
+        #: How many exchanges each bucket had in the last overlapped step.
+        self._exchanges: dict[int, int] = {}
         self._encoding: Encoding | None = None
         self._steps = 0
         self._repeats = 0
@@ -78,64 +84,76 @@ class BackwardOverlap:
         Args:
             encoding: The codecs and compressors of the next step.
         """
-        if self._is_given_up:
+        self._expected = self._arrivals
+        self._arrivals = Counter()
+        if self._is_given_up or not stacks or self._groups.replicas.size == 1:
             return
         by_bucket = defaultdict(list)
         for stack in stacks:
             by_bucket[stack.bucket].append(stack)
-        self._stacks = dict(sorted(by_bucket.items()))
-        self._bucket_of = {param: one.bucket for one in stacks for param in one.params.values() if param in used}
-        self._awaited = {bucket: set() for bucket in self._stacks}
-        for param, bucket in self._bucket_of.items():
-            self._device = param.device
-            self._awaited[bucket].add(param)
+        self._stacks = [by_bucket[bucket] for bucket in sorted(by_bucket)]
+        self._awaited = [{x for stack in own for x in stack.params.values() if x in used} for own in self._stacks]
+        self._bucket_of = {param: index for index, params in enumerate(self._awaited) for param in params}
+        self._device = next(iter(self._bucket_of)).device
+        for param in self._bucket_of:
             if param not in self._hooks and param.requires_grad:
                 self._hooks[param] = param.register_post_accumulate_grad_hook(_make_hook(self._count_arrival))
-        for bucket in self._stacks:
-            if self._own_groups.get(bucket, {}).keys() != self._groups.by_axis.keys():
-                self._own_groups[bucket] = self._groups.duplicate()
-        self._expected = self._arrivals
-        self._arrivals = Counter()
+        self._own_groups = copy_groups(self._groups.by_axis, len(self._stacks), self._device)
         self._encoding = encoding
 
-    def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> list[StepProgram]:
-        """Return the computed step of each bucket, or nothing if the caller must compute the step itself.
+    @property
+    def encoding(self) -> Encoding | None:
+        """The codecs and compressors of the started step."""
+        return self._encoding
+
+    def catch_up(self) -> None:
+        """Start the buckets that other ranks may have started, so that the caller's next collective is in order."""
+        while len(self._started) < len(self._stacks) - 1:
+            self._start_early()
+        wait_for_issuing()
+
+    def finish(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
+        """Complete and commit the started step, or return False if the caller must compute the step itself.
 
         Args:
             stacks, grads: What the step updates, and its gradient shards.
         """
-        if not self._stacks:
-            return []
-        is_stale = not self._is_current(stacks, grads)
+        if not self._started:
+            self._stacks = []
+            return False
         # Ranks may differ, as when only one clips. This small message travels beside those of the last bucket.
-        flags = self._groups.find_any([is_stale, *(bucket in self._started for bucket in self._stacks)], self._device)
-        for bucket, is_started in zip(self._stacks, flags[1:], strict=True):
-            if is_started and bucket not in self._started:
-                self._start(bucket)  # the other ranks wait for this one's messages
-        started = list(self._started.values())
-        self._started = {}
-        self._stacks = {}
-        self._awaited = {}
-        for one in started:
-            one.done.result()
+        votes = ProgramRun(self._groups.count(self._detect_changes(stacks, grads)), self._groups.by_axis)
+        votes.advance(1)
+        if self._is_expected(grads):
+            self._start({param: x for param, x in grads.items() if self._bucket_of[param] == len(self._started)}, 1)
+            wait_for_issuing()
+        is_current = not votes.finish()
+        self._stacks = []
+        for index in range(len(self._started)):
+            program, ordered, _, _ = self._started.pop(0)
+            ordered.finish()
+            self._exchanges[index] = ordered.run.exchanges
+            if is_current:
+                program.commit()
         self._steps += 1
-        if not flags[0]:
-            return [one.program for one in started]
-        if started:
+        if not is_current:
             self._record_repeat()
-        return []
+        return is_current
 
-    def _is_current(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> bool:
+    def _is_expected(self, grads: Mapping[Tensor, Tensor]) -> bool:
+        """Return whether the step updates the same parameters as the last one, which holds for all ranks or none."""
+        return grads.keys() == self._bucket_of.keys()
+
+    def _detect_changes(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> Tensor:
+        """Return ``[1]``, which is one if an input of a started bucket has changed, without waiting for the device."""
         source = self._source()
         assert source is not None
-        updates = [update for one in self._started.values() for update in one.program.updates]
-        copies = {param: x for one in self._started.values() for param, x in one.grads.items()}
-        return (
-            {update.stack for update in updates} == set(stacks)
-            and copies.keys() == grads.keys()
-            and all(update.is_current(source._read_settings(update.stack)) for update in updates)
-            and all(torch.equal(x, grads[param]) for param, x in copies.items())
-        )
+        updates = [update for one in self._started for update in one.program.updates]
+        is_same = self._is_expected(grads) and {*stacks} == {stack for own in self._stacks for stack in own}
+        if not (is_same and all(update.is_current(source._read_settings(update.stack)) for update in updates)):
+            return torch.ones(1, dtype=torch.int32, device=self._device)
+        changed = [(one.checksums != _summarize(one.program, grads, one.params)).any() for one in self._started]
+        return torch.stack(changed).any().to(torch.int32).reshape(1)
 
     def _record_repeat(self) -> None:
         self._repeats += 1
@@ -149,57 +167,52 @@ class BackwardOverlap:
             )
 
     def _count_arrival(self, param: Tensor) -> None:
-        source = self._source()
-        assert source is not None
-        if not (self._arrivals or source._can_step([stack for own in self._stacks.values() for stack in own])):
-            self._awaited = {}
         self._arrivals[param] += 1
-        bucket = self._bucket_of.get(param, -1)
-        if self._arrivals[param] == self._expected[param] and param in self._awaited.get(bucket, ()):
-            self._awaited[bucket].remove(param)
-            if not self._awaited[bucket]:
-                self._start(bucket)
+        if self._stacks and param in self._bucket_of and self._arrivals[param] == self._expected[param]:
+            self._awaited[self._bucket_of[param]].discard(param)
+        # The last bucket is complete only when the backward pass ends.
+        while len(self._started) < len(self._stacks) - 1 and not self._awaited[len(self._started)]:
+            self._start_early()
 
     @torch.no_grad()
-    def _start(self, bucket: int) -> None:
+    def _start_early(self) -> None:
+        """Start the next bucket, unless the script has changed the stacks, as it must on all ranks alike."""
         source = self._source()
         assert source is not None
-        stacks = self._stacks[bucket]
+        if not (self._started or source._can_step([stack for own in self._stacks for stack in own])):
+            self._stacks = []
+            return
         grads = {
-            param: stack.to_shard(torch.zeros_like(param) if param.grad is None else param.grad).clone()
-            for stack in stacks
+            param: stack.to_shard(torch.zeros_like(param) if param.grad is None else param.grad)
+            for stack in self._stacks[len(self._started)]
             for param in stack.params.values()
             if param in self._bucket_of
         }
-        program = source._prepare_step(stacks, self._encoding)
-        device = next(iter(grads.values())).device
-        done = _run_beside(lambda: program.run_in_exchanges(grads, self._own_groups[bucket]), device)
-        self._started[bucket] = _StartedBucket(program, grads, done)
+        self._start(grads, self._exchanges.get(len(self._started)))
+
+    def _start(self, grads: Mapping[Tensor, Tensor], exchanges: int | None) -> None:
+        source = self._source()
+        assert source is not None
+        index = len(self._started)
+        program = source._prepare_step(self._stacks[index], grads, self._encoding, is_early=True)
+        checksums = _summarize(program, grads, grads) if index < len(self._stacks) - 1 else None
+        ordered = OrderedRun(program.start_exchanges(grads, self._own_groups[index]), self._device, index)
+        self._started.append(_StartedBucket(program, ordered, [*grads], checksums))
+        ordered.start(exchanges)
 
 
-def _run_beside(work: Callable[[], None], device: torch.device) -> Future[None]:
-    """Run ``work`` in a thread and, on a GPU, on a stream that waits for the kernels launched so far."""
-    done: Future[None] = Future()
-    stream = None
-    if device.type == "cuda":
-        stream = torch.cuda.Stream(device)
-        stream.wait_stream(torch.cuda.current_stream(device))
+def _summarize(program: StepProgram, grads: Mapping[Tensor, Tensor], params: Iterable[Tensor]) -> Tensor:
+    """Return two sums of each gradient and weight that a step reads early, in place of a copy: ``[2 * tensors]``.
 
-    def run() -> None:
-        skip_purity_checks()  # the first step, which never starts early, has passed them
-        try:
-            with torch.no_grad(), nullcontext() if stream is None else torch.cuda.stream(stream):
-                work()
-            if stream is not None:
-                stream.synchronize()
-        except BaseException as error:  # step() raises it
-            done.set_exception(error)
-        else:
-            done.set_result(None)
-
-    # Unlike those of an executor, a daemon thread that waits for a lost rank does not keep the process alive.
-    Thread(target=run, name="simdist bucket", daemon=True).start()
-    return done
+    That of the bits as integers reveals the smallest change. That of the values reveals new signs and exponents, which
+    can add up to a multiple of the integers' range.
+    """
+    weights = [to_local(x) for one in program.updates if not one.is_in_place for x in one.stack.params.values()]
+    sums = []
+    for x in [*(grads[param] for param in params), *weights]:
+        integers = _INTEGERS[x.element_size()]
+        sums += [x.view(integers).sum(dtype=integers), x.sum().view(integers)]
+    return torch.stack(sums)
 
 
 def _make_hook(method: Callable[[Tensor], None]) -> Callable[[Tensor], None]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Hashable, Mapping
-from typing import Any, NamedTuple, TypeVar, cast
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -39,38 +40,72 @@ class AxisGroups(dict[str, dist.ProcessGroup]):
         self.sent = [] if sent is None else sent
 
 
-def run_program(
-    program: Coroutine[Any, Any, T],
-    groups: AxisGroups,
-    factor_dtype: torch.dtype | None = None,
-    fuses: bool = False,
-) -> T:
-    """Run ``program`` to its end and return its result. The collectives of a wave are in flight concurrently.
+class ProgramRun(Generic[T]):
+    """A program that can pause while its collectives are in flight. Those of a wave are in flight concurrently.
 
     Args:
         factor_dtype: The dtype in which a rule's payloads of kind ``factors`` are sent and summed, if not their own.
         fuses: Whether a wave's all-gathers on one axis become one, and likewise its all-reduces of each dtype. A
             process group runs its collectives in turn, so each would otherwise wait for the link's latency.
 
-    Raises:
-        ProgramError: If the program requests anything but compute and collectives on these axes.
+    Attributes:
+        exchanges: The number of waves so far that have crossed between replicas.
     """
-    results: tuple[Tensor | None, ...] | None = None
-    try:
-        while True:
-            try:
-                wave = program.send(results)
-            except StopIteration as stop:
-                return cast("T", stop.value)
-            results = _run_wave(wave, groups, factor_dtype, fuses)
-    finally:
-        program.close()
+
+    def __init__(
+        self,
+        program: Coroutine[Any, Any, T],
+        groups: AxisGroups,
+        factor_dtype: torch.dtype | None = None,
+        fuses: bool = False,
+    ) -> None:
+        self.exchanges = 0
+        self._program = program
+        self._start_wave = partial(_start_wave, groups=groups, factor_dtype=factor_dtype, fuses=fuses)
+        self._wait: Callable[[], tuple[Tensor | None, ...] | None] | None = lambda: None
+        self._result: T | None = None
+
+    def advance(self, exchanges: int | None) -> None:
+        """Run until so many exchanges are issued, without waiting for the last of them, or else to the end.
+
+        Raises:
+            ProgramError: If the program requests anything but compute and collectives on these axes.
+        """
+        try:
+            while self._wait is not None and self.exchanges != exchanges:
+                self._issue_next_wave()
+        except BaseException:
+            self._program.close()
+            raise
+
+    def finish(self) -> T:
+        """Run the program to its end, and return its result."""
+        self.advance(None)
+        return cast("T", self._result)
+
+    def _issue_next_wave(self) -> None:
+        assert self._wait is not None
+        results = self._wait()
+        self._wait = None  # frees the wave's buffers
+        try:
+            wave = self._program.send(results)
+        except StopIteration as stop:
+            self._result = stop.value
+            return
+        del results
+        self._wait = self._start_wave(wave)
+        self.exchanges += any(isinstance(one, Collective) and one.axis.name in ("replicas", "workers") for one in wave)
 
 
-def _run_wave(
+def run_program(program: Coroutine[Any, Any, T], groups: AxisGroups, factor_dtype: torch.dtype | None = None) -> T:
+    """Run ``program`` to its end and return its result; see :class:`ProgramRun`."""
+    return ProgramRun(program, groups, factor_dtype).finish()
+
+
+def _start_wave(
     wave: Wave, groups: AxisGroups, factor_dtype: torch.dtype | None, fuses: bool
-) -> tuple[Tensor | None, ...]:
-    """Start the collectives of a wave, wait for all, and return the result of each request."""
+) -> Callable[[], tuple[Tensor | None, ...]]:
+    """Start the collectives of a wave, and return a function that waits for the result of each request."""
     batches: dict[Hashable, dict[int, _Message]] = defaultdict(dict)
     for index, request in enumerate(wave):
         if not isinstance(request, Compute):  # that only describes work for the simulated clock
@@ -78,11 +113,15 @@ def _run_wave(
             groups.sent.append((message.request.axis.name, message.sent_bytes))
             batches[message.fusion_key if fuses and message.fusion_key else index][index] = message
     pending = [_start_batch([*batch.values()], groups) for batch in batches.values()]
-    results: list[Tensor | None] = [None] * len(wave)
-    for batch, wait in zip(batches.values(), pending, strict=True):
-        for (index, message), received in zip(batch.items(), wait(), strict=True):
-            results[index] = message.finish(received)
-    return tuple(results)
+
+    def wait_for_all() -> tuple[Tensor | None, ...]:
+        results: list[Tensor | None] = [None] * len(wave)
+        for batch in batches.values():
+            for (index, message), received in zip(batch.items(), pending.pop(0)(), strict=True):
+                results[index] = message.finish(received)
+        return tuple(results)
+
+    return wait_for_all
 
 
 class _Message(NamedTuple):
@@ -123,8 +162,10 @@ class _Message(NamedTuple):
             return torch.cat(result.unbind(), request.dim)
         if isinstance(request, AllToAll):
             return torch.cat(result.unbind(), request.concat_dim)
+        if not (isinstance(request, Reduce | ReduceScatter) and request.mean):
+            return result
         # Not every backend has ReduceOp.AVG.
-        return result / request.axis.size if isinstance(request, Reduce | ReduceScatter) and request.mean else result
+        return result.div_(request.axis.size) if result.is_floating_point() else result / request.axis.size
 
 
 def _make_message(request: Request, groups: AxisGroups, factor_dtype: torch.dtype | None) -> _Message:

@@ -33,6 +33,7 @@ from simdist.optim.replica_checks import check_gradients_differ, check_weights_a
 from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
 from simdist.optim.stack_cache import StackCache
+from simdist.optim.stack_update import StackUpdate
 from simdist.optim.step_program import StepProgram
 from simdist.optim.wrapper_control import WrapperControl
 from simdist.optim.wrapper_search import end_searches, start_search
@@ -189,8 +190,11 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """Update the parameters that have a gradient, and return the result of ``closure``. All ranks must call it."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
+        if self._overlap is not None:
+            self._overlap.catch_up()
         self._refresh(collective=True)
-        names, groups = self._builder.names, self._process_groups
+        names = self._builder.names
+        groups = self._process_groups
         self._builder.check_before_step(self.rule, self.param_groups)
         end_searches(names.keys())
         if self._builder.needs_ddp_check:
@@ -217,9 +221,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
         with self._compare_replicas(grads, are_averaged):
-            programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
-            if is_finite:
-                self._commit(programs or [self._run_step(stacks, grads)])
+            if self._overlap is not None and self._overlap.finish(stacks, grads):
+                self._commit(self._overlap.encoding)
+            elif is_finite:
+                self._run_step(stacks, grads)
         for views in self._cache.views:
             views.publish(self.state, stepped=views in active)
         self._consolidated = None
@@ -231,11 +236,13 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _begin_encoding(self) -> Encoding | None:
         return None if self._encoding is None else self._encoding.begin_step(self.state)
 
-    def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> StepProgram:
-        program = self._prepare_step(stacks, self._begin_encoding())
-        run = program.run_in_turn if self._cache.buckets is None else program.run_in_exchanges
-        run(grads, self._process_groups.by_axis)
-        return program
+    def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> None:
+        program = self._prepare_step(stacks, grads, self._begin_encoding(), is_early=False)
+        if self._cache.buckets is None:
+            program.run_in_turn(grads, self._process_groups.by_axis)
+        else:
+            program.start_exchanges(grads, self._process_groups.by_axis).finish()
+        self._commit(program.encoding)
 
     @contextmanager
     def _compare_replicas(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
@@ -252,16 +259,14 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
                     checks.enter_context(check_gradients_differ(checksum, replicas))
             yield
 
-    def _commit(self, programs: Sequence[StepProgram]) -> None:
-        for program in programs:
-            for update in program.updates:
-                update.commit()
-        # The programs of one step share their encoding.
-        if (encoding := programs[0].encoding) is not None:
+    def _commit(self, encoding: Encoding | None) -> None:
+        if encoding is not None:
             encoding.commit([param for stack in self._cache.stacks for param in stack.params.values()])
 
-    def _prepare_step(self, stacks: Sequence[ParamStack], encoding: Encoding | None) -> StepProgram:
-        updates = [stack.prepare_update(self._read_settings(stack)) for stack in stacks]
+    def _prepare_step(
+        self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
+    ) -> StepProgram:
+        updates = [StackUpdate(stack, self._read_settings(stack), used, is_early) for stack in stacks]
         replicas = self._process_groups.replicas
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
@@ -369,6 +374,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             return self._pack_state(entries, is_complete=True)
 
     def _export_entries(self, means: Sequence[Mapping[str, Tensor]]) -> Entries:
+        for stack in self._cache.stacks:
+            stack.is_exported = True
         entries = {
             param: entry | views.strip_fields(self.state[param])
             for views, mean in zip(self._cache.views, means, strict=True)
@@ -439,8 +446,8 @@ class OrthDion(RuleOptimizerBase):
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
-    first beta. Orth-Dion's matrices have neither, so it does not affect them. Each step replaces the tensors in
-    ``state``.
+    first beta. Orth-Dion's matrices have neither, so it does not affect them. A step may overwrite the tensors in
+    ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
@@ -469,8 +476,8 @@ class OrthDion(RuleOptimizerBase):
         compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
             in ``step()``, after any clipping. Its state is in ``state``.
         buckets: Runs the schedule of ``overlap.policy: dataflow`` with so many buckets: messages that do not depend on
-            each other are sent together, and with more than one bucket, during the backward pass. That takes a copy of
-            the gradients, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
+            each other are sent together, and with more than one bucket, during the backward pass. That takes a second
+            residual, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
         one_hop: What a scenario sets as ``mesh.one_hop``: two replicas average by exchanging their payloads.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from math import prod
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map_only
 
 from simdist.optimizers.base import Rule
-from simdist.optimizers.cost_accounting import apply_update
-from simdist.optimizers.param_groups import Assignment, restore_unused_params
+from simdist.optimizers.param_groups import Assignment
 from simdist.program import Worker
-from simdist.program.state_serialization import iter_tensors
 
 
 class ParamInfo(NamedTuple):
@@ -60,10 +58,12 @@ class ParamStack:
         shard_axis: The name of the axis over which the rows are sharded, if any.
         state: The rule's state for the whole stack.
         bucket: The index of the bucket in which the stack is updated during the backward pass.
+        is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
     """
 
-    #: A class attribute, because earlier pickles lack it.
+    #: Class attributes, because earlier pickles lack them.
     bucket = 0
+    is_exported = False
 
     def __init__(self, assignment: Assignment, params: Mapping[str, Tensor], group: int, worker: Worker) -> None:
         self.assignment, self.group, self.worker = assignment, group, worker
@@ -71,7 +71,7 @@ class ParamStack:
         self.formats = self.read_formats()
         self.shard_axis = worker.mesh.shards.name if worker.mesh.shards.size > 1 else None
         self.rows = -(-assignment.shape[0] // worker.mesh.shards.size)
-        self.state: Any = assignment.rule.init(assignment.stack, self._stack_params(), assignment.worker(worker))
+        self.state: Any = assignment.rule.init(assignment.stack, self.stack_params(), assignment.worker(worker))
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker cannot be pickled, so the stack's owner creates another from ``shard_axis``.
@@ -91,12 +91,21 @@ class ParamStack:
         """Return this rank's padded shard ``[rows, ...]`` of a parameter or its gradient."""
         return pad_rows(to_local(x).reshape(-1, *self.assignment.shape[1:]), self.rows)
 
-    def _stack_params(self) -> Tensor:
+    def stack_params(self) -> Tensor:
+        """Return a copy of the parameters' shards as one stack."""
         return self.assignment.joined({name: self.to_shard(param) for name, param in self.params.items()})
 
-    def prepare_update(self, settings: UpdateSettings) -> StackUpdate:
-        """Return an update that starts from a copy of the current parameters."""
-        return StackUpdate(self, settings, self._stack_params())
+    def detach_state(self) -> None:
+        """Copy the state if it is exported, so that it can be overwritten."""
+        if self.is_exported:
+            self.state = tree_map_only(Tensor, Tensor.clone, self.state)
+            self.is_exported = False
+
+    def write_shard(self, name: str, shard: Tensor) -> None:
+        """Overwrite a parameter with its padded shard, unless that is a view of it."""
+        local = to_local(self.params[name])
+        if not torch._C._is_alias_of(shard, local):
+            local.copy_(shard.flatten()[: local.numel()].view(local.shape))
 
 
 class UpdateSettings(NamedTuple):
@@ -106,47 +115,3 @@ class UpdateSettings(NamedTuple):
     lr: float
     decay: float
     negates: bool
-
-
-class StackUpdate:
-    """One step of a stack, which changes neither the parameters nor the state until :meth:`commit`."""
-
-    def __init__(self, stack: ParamStack, settings: UpdateSettings, x: Tensor) -> None:
-        self.stack = stack
-        self._settings = settings
-        self._x = x
-        self._state = stack.state
-        self._versions = [tensor._version for tensor in iter_tensors(stack.state)]
-        self._result: tuple[dict[str, Tensor], Any] | None = None
-
-    def is_current(self, settings: UpdateSettings) -> bool:
-        """Return whether the parameters, the state and the settings are still those from which the update started."""
-        stack = self.stack
-        versions = [tensor._version for tensor in iter_tensors(stack.state)]
-        is_same = settings == self._settings and stack.state is self._state and versions == self._versions
-        return is_same and torch.equal(stack._stack_params(), self._x)
-
-    async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
-        """Compute the new state, and the new value of each parameter that has a padded gradient shard in ``grads``."""
-        stack = self.stack
-        rule, lr, decay, negates = self._settings
-        a = replace(stack.assignment, rule=rule, stack=replace(stack.assignment.stack, decay=decay))
-        x = self._x
-        used = {name: param in grads for name, param in stack.params.items()}
-        shards = {n: grads[p] if used[n] else torch.zeros_like(stack.to_shard(p)) for n, p in stack.params.items()}
-        grad = a.joined({name: -shard for name, shard in shards.items()} if negates else shards).to(x.dtype)
-        worker = a.worker(stack.worker).labelled("optimizer", a.stack.title)
-        new, state = await apply_update(a, x, grad, self._state, lr, worker)
-        worker.observations.clear()
-        if not all(used.values()):
-            flags = {name: torch.tensor(flag, device=x.device) for name, flag in used.items()}
-            new, state = restore_unused_params(a, flags, (x, self._state), (new, state))
-        self._result = {name: shard for name, shard in a.parted(new).items() if used[name]}, state
-
-    def commit(self) -> None:
-        """Overwrite the parameters in place and replace the state with the results of :meth:`compute`."""
-        assert self._result is not None
-        shards, self.stack.state = self._result
-        for name, shard in shards.items():
-            local = to_local(self.stack.params[name])
-            local.copy_(shard[: len(local) if local.ndim else 1].reshape(local.shape))

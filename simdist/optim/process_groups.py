@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections import defaultdict
-from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any, TypeAlias
 
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -17,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
-from simdist.optim.collectives import AxisGroups, run_program
+from simdist.optim.collectives import AxisGroups
 from simdist.optim.param_stack import find_split_dims
 from simdist.optim.reduction_takeover import find_fsdp_replicas
 from simdist.program import Axis, Worker
@@ -162,22 +160,11 @@ class ProcessGroups:
         mesh = Mesh(replicas, shards, Axis.from_rank(name, count, index))
         return Worker(index, count, mesh, seed, InlineOps(index, count)).with_options(self._options)
 
-    def find_any(self, flags: Sequence[bool], device: torch.device) -> list[bool]:
-        """Return whether each flag is set on any shard of any replica. This communicates."""
-        counts = torch.tensor(flags, dtype=torch.int32, device=device)
+    async def count(self, flags: Tensor) -> Tensor:
+        """Return the sum of ``flags`` over all shards, and then over the replicas."""
         for name in sorted(self.by_axis.keys() - {"workers"}, reverse=True):
-            counts = run_program(self._make_axis(name).sum(counts), self.by_axis)
-        return counts.bool().tolist()
-
-    def duplicate(self) -> AxisGroups:
-        """Return a new process group for each axis, whose collectives wait for no others. This communicates."""
-        groups = {
-            axis: dist.new_group(
-                dist.get_process_group_ranks(group), backend=dist.get_backend(group), use_local_synchronization=True
-            )
-            for axis, group in self.by_axis.items()
-        }
-        return AxisGroups(groups, self.by_axis.sent)
+            flags = await self._make_axis(name).sum(flags)
+        return flags
 
     def collect_sent_bytes(self) -> dict[str, int]:
         """Return the bytes that this rank has sent over each axis since the last call."""

@@ -77,10 +77,10 @@ class StackCache:
         return self._layout.rules[stack.group]
 
     def follow_coefficients(self, rule: Rule, groups: Sequence[Mapping[str, Any]], state: State) -> bool:
-        """Return whether no stack needs to be rebuilt. In that case, :meth:`get_rule` is up to date afterward."""
+        """Return whether the stacks suit the groups, whatever their state. Then :meth:`get_rule` is up to date."""
         layout = self._read_layout(rule, groups, state)
         is_same = len(layout.groups) == len(self._layout.groups)
-        if is_current := is_same and all(self._is_current(views, layout, state) for views in self.views):
+        if is_current := is_same and all(self._suits(stack, layout) for stack in self.stacks):
             self._layout = layout
         return is_current
 
@@ -92,7 +92,7 @@ class StackCache:
             collective: Whether all ranks make this call, so that it may communicate.
         """
         layout = self._read_layout(rule, groups, state)
-        kept = [views for views in self.views if self._is_current(views, layout, state)]
+        kept = [views for views in self.views if self._suits(views.stack, layout) and not views.is_edited(state)]
         if collective and not self._has_started:
             # Rules other than the low-rank ones may copy the weights to their state, and scripts load weights late.
             kept = [v for v in kept if isinstance(v.stack.assignment.rule, LowRankOptimizer) or not v.is_initial(state)]
@@ -156,15 +156,14 @@ class StackCache:
         }
         return _Layout([group["role"] for group in groups], [select_rule(rule, group) for group in groups], indices)
 
-    def _is_current(self, views: StateViews, layout: _Layout, state: State) -> bool:
-        stack, index = views.stack, views.stack.group
+    def _suits(self, stack: ParamStack, layout: _Layout) -> bool:
+        index = stack.group
         return (
             all(layout.groups.get(param) == index for param in stack.params.values())
             and layout.roles[index] == self._layout.roles[index]
             and have_same_layout(layout.rules[index], self._layout.rules[index])
             and stack.worker.mesh.replicas.size == self._process_groups.replicas.size
             and stack.formats == stack.read_formats()
-            and not views.is_edited(state)
         )
 
     def _iter_whole_stacks(self, layout: _Layout, kept: list[StateViews], saved: State) -> Iterator[ParamStack]:

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from simdist.optim.param_stack import ParamStack
 from simdist.optim.param_state import describe_fields, split_state
@@ -34,7 +35,8 @@ class StateViews:
             for name, x in stack.state._asdict().items()
         }
         self._initial: dict[Tensor, Any] | None = {
-            param: deepcopy(to_plain(entry | extras.get(param, {}))) for param, entry in split_state(stack).items()
+            param: tree_map_only(Tensor, _copy_compactly, to_plain(entry)) | deepcopy(to_plain(extras.get(param, {})))
+            for param, entry in split_state(stack).items()
         }
         self._extra_keys = {param: list(entry) for param, entry in extras.items()}
         self._published: dict[Tensor, dict[str, Any]] = {}
@@ -87,6 +89,11 @@ class StateViews:
         return self._initial is not None and all(
             not state.get(param) or _are_equal(state[param], entry) for param, entry in self._initial.items()
         )
+
+
+def _copy_compactly(x: Tensor) -> Tensor:
+    """Return a copy that takes no memory if it is all zeros, as most initial states are."""
+    return x.new_zeros(()).expand(x.shape) if x.is_meta or not x.any() else x.clone()
 
 
 def _are_identical(a: Any, b: Any) -> bool:

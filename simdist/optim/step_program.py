@@ -9,9 +9,9 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from simdist.optim.collectives import AxisGroups, run_program
+from simdist.optim.collectives import AxisGroups, ProgramRun, run_program
 from simdist.optim.encoding import Encoding, Target
-from simdist.optim.param_stack import StackUpdate
+from simdist.optim.stack_update import StackUpdate
 from simdist.program import Axis, together
 from simdist.program.concurrency import together_in_exchanges
 
@@ -23,7 +23,7 @@ class StepProgram(NamedTuple):
     """The step of some stacks. Its methods take the padded gradient shards, and modify neither them nor ``grad``.
 
     Attributes:
-        updates: The update of each of ``targets``, which running the step computes but does not commit.
+        updates: The update of each of ``targets``, which running the step computes.
         encoding: The codecs and compressors, whose state the step advances.
     """
 
@@ -44,8 +44,13 @@ class StepProgram(NamedTuple):
         # `simdist launch` recognizes gradient traffic by this call site.
         return run_program(self._encode(self._average(grads)), groups)
 
-    def run_in_exchanges(self, grads: Gradients, groups: AxisGroups) -> None:
-        """Send gradients and factors together, so that only a message that depends on another waits for it."""
+    def commit(self) -> None:
+        """Write the results of a step that has started early."""
+        for update in self.updates:
+            update.commit()
+
+    def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
+        """Return a run that sends gradients and factors together, so that only dependent messages wait."""
 
         async def average_and_update() -> None:
             means = await self._average(grads)
@@ -53,7 +58,7 @@ class StepProgram(NamedTuple):
 
         own = [update.compute(grads) for update in self.updates if update.stack.syncs_replicas]
         program = together_in_exchanges(average_and_update(), *own)
-        run_program(self._encode(program), groups, self.factor_dtype, fuses=True)
+        return ProgramRun(self._encode(program), groups, self.factor_dtype, fuses=True)
 
     def _encode(self, program: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return program if self.encoding is None else self.encoding.apply_codecs(program)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -14,6 +15,9 @@ from simdist.optimizers.moments import AdamSettings, MomentOrder, bound_adam_mea
 from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat
+
+#: On a GPU, blocks only bound the memory of temporaries, and each costs a dozen kernel launches.
+_DEVICE_BLOCK_ELEMENTS = 2**24
 
 
 class AdamWState(NamedTuple):
@@ -61,7 +65,7 @@ class AdamWBase(Rule):
     ) -> tuple[Tensor, AdamWState]:
         beta1, beta2 = self.betas
         step = state.step + 1
-        corrections = ((1 - beta**step).to(x.dtype) if step.ndim else 1 - beta**step for beta in self.betas)
+        corrections = self._compute_corrections(step, x.dtype)
 
         def formula(grad: Tensor, x: Tensor, mean: Tensor, square: Tensor, *corrections: Tensor) -> tuple[Tensor, ...]:
             mean = beta1 * mean + (1 - beta1) * grad
@@ -81,21 +85,39 @@ class AdamWBase(Rule):
         # Stacked replicas may still share one copy.
         if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in tensors):
             return None
-        (beta1, beta2), step = self.betas, state.step + 1
-        corrections = [(1 - b**step).to(x.dtype) if step.ndim else 1 - b**step for b in self.betas]
+        step = state.step + 1
+        corrections = self._compute_corrections(step, x.dtype)
         if type(self).decayed is Rule.decayed and can_compile(x, corrections):
             divisors = [float(one.max()) for one in corrections]
             update_compiled(tensors, self.betas, divisors, lr, self.eps, float(self.decayed(stack, x.new_ones(()), lr)))
             return AdamWState(state.mean, state.square, step)
+        self._overwrite(stack, tensors, corrections, lr)
+        return AdamWState(state.mean, state.square, step)
+
+    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+        return type(self).update is AdamWBase.update and state.mean.dtype == state.square.dtype == dtype
+
+    async def _begin_step(
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+    ) -> _PendingMoments:
+        return _PendingMoments(self, stack, grads, self._compute_corrections(state.step + 1, state.mean.dtype))
+
+    def _compute_corrections(self, step: Tensor, dtype: torch.dtype) -> list[Tensor]:
+        """Return the divisors that remove the bias of both moments."""
+        return [(1 - beta**step).to(dtype) if step.ndim else 1 - beta**step for beta in self.betas]
+
+    def _overwrite(self, stack: Stack, tensors: Sequence[Tensor], corrections: Sequence[Tensor], lr: float) -> None:
+        """Update ``tensors``, the parameters, gradient and two moments, block by block. The gradient stays."""
+        beta1, beta2 = self.betas
+        x = tensors[0]
         corrections = [one.expand_as(x) if one.ndim else one for one in corrections]
-        for block in iter_blocks(x.shape):
+        for block in iter_blocks(x.shape, None if x.is_cpu else _DEVICE_BLOCK_ELEMENTS):
             param, g, mean, square, first, second = (t[block] if t.ndim else t for t in (*tensors, *corrections))
             change = (1 - beta1) * g
             mean.mul_(beta1).add_(change)
             square.mul_(beta2).add_(torch.mul(g, g, out=change).mul_(1 - beta2))
             torch.div(mean, first, out=change).mul_(lr).div_((square / second).sqrt_().add_(self.eps))
             torch.sub(self.decayed(stack, param, lr), change, out=param)
-        return AdamWState(state.mean, state.square, step)
 
     def state_bytes(self, state: Any, worker: Worker) -> float:
         return super().state_bytes((state.mean, state.square), worker)
@@ -118,3 +140,19 @@ class AdamW(AdamWBase):
     """
 
     name: str = "adamw"
+
+
+class _PendingMoments(NamedTuple):
+    """An AdamW step, which sends nothing and so does all its work when it is applied."""
+
+    rule: AdamWBase
+    stack: Stack
+    grads: Sequence[Tensor]
+    corrections: Sequence[Tensor]
+
+    def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
+        tensors = x, self.grads[entries.start // len(x)], state.mean[entries], state.square[entries]
+        self.rule._overwrite(self.stack, tensors, [one[entries] if one.ndim else one for one in self.corrections], lr)
+
+    def finish(self, state: Any) -> AdamWState:
+        return AdamWState(state.mean, state.square, state.step + 1)

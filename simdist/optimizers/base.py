@@ -13,10 +13,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
+import torch
 from pydantic import AfterValidator
 from torch import Tensor
 
 from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
+from simdist.optimizers.pending_step import PendingStep
 from simdist.optimizers.stack import Stack as Stack
 from simdist.optimizers.tensor_slices import TensorForm
 from simdist.program import MeshShape, Worker, together
@@ -237,6 +239,21 @@ class Rule(Settings, ABC):
         It is called for large stacks that nothing else reads. Return None, before writing or awaiting, to decline.
         """
         return None
+
+    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+        """Return whether :meth:`_begin_step` can replace :meth:`update` for parameters of ``dtype``."""
+        return False
+
+    async def _begin_step(
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+    ) -> PendingStep:
+        """Do the part of :meth:`update` that communicates, without stacking the parameters or their gradients.
+
+        Args:
+            grads: The gradient of each parameter, as a batch of equally many entries. They stay unchanged.
+            keeps_state: Whether ``state`` must stay unchanged too, until the result is applied.
+        """
+        raise TypeError(f"{self.name} has no in-place step")
 
     def evaluated(self, stack: Stack, x: Tensor, state: Any, worker: Worker) -> Tensor:
         """Return this worker's rows of the parameters to use for evaluation, in the layout of ``x``.

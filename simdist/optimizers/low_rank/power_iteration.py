@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -57,6 +57,7 @@ from simdist.optimizers.low_rank.diagnostics import record_low_rank_diagnostics
 from simdist.optimizers.low_rank.factor_exchange import FactorExchange, FactorExchangeSettings
 from simdist.optimizers.low_rank.intermediates import StepIntermediates
 from simdist.optimizers.low_rank.left_factor import LeftFactorName, compute_left_factor
+from simdist.optimizers.low_rank.pending_descent import PendingDescent
 from simdist.optimizers.low_rank.right_factor import RIGHT_FACTORS, ExactFactorMethod, FactorContext, FactorResult
 from simdist.optimizers.low_rank.sharded_qr import StackLayout
 from simdist.optimizers.low_rank.variant import LowRankVariant as LowRankVariant
@@ -322,6 +323,27 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return None
         return (await self._step(stack, x, grad, state, lr, worker, in_place=True))[1]
 
+    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+        return not (self._has_step_hooks() or self.average_buffers_every)
+
+    async def _begin_step(
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+    ) -> PendingDescent:
+        stack = self.orient(stack)
+        dtype = grads[0].dtype
+        accumulated = state.buffer.to(dtype, copy=keeps_state)
+        for residual, grad in zip(accumulated.split(len(grads[0])), grads, strict=False):
+            residual.add_(grad.mT if stack.turned else grad)
+        state = state._replace(basis=state.basis.to(dtype))
+        u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
+        return PendingDescent(self, stack, accumulated, u, self._select_cleared(accumulated, u, w, sent), factor)
+
+    def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
+        """Return the W whose product with U leaves the residual."""
+        if sent is not None:
+            return sent
+        return w if self.cleared == "average" else multiply_blockwise(accumulated, u)
+
     async def _step(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker, in_place: bool = False
     ) -> tuple[Tensor, Any]:
@@ -355,9 +377,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         new = skip_padding(partial(self._descend_along, stack, lr, in_place), filled, [x, factor.update], u, size)
 
         # Step 7: R <- keep M - clear W U^T.
-        cleared = sent
-        if cleared is None:
-            cleared = w if self.cleared == "average" else multiply_blockwise(accumulated, u)
+        cleared = self._select_cleared(accumulated, u, w, sent)
         captured = skip_padding(torch.matmul, filled, [cleared], u.mT)
         seen = StepIntermediates(accumulated, u, w, factor.update, captured, factor.squares, kept_grad, cleared)
         extra_metrics = self.noted(stack, state)

@@ -1,0 +1,39 @@
+"""Copies of a script's process groups, on which one bucket's collectives wait for no other's."""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+
+from simdist.optim.collectives import AxisGroups
+
+#: All optimizers share the copies, which end with their original. Ranks would free an optimizer's own at different
+#: times, and PyTorch could then name no new group alike on all of them.
+_COPIES: WeakKeyDictionary[dist.ProcessGroup, list[dist.ProcessGroup]] = WeakKeyDictionary()
+
+
+def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[AxisGroups]:
+    """Return ``count`` copies of the groups of each axis, with their timeouts. This communicates if some are new."""
+    missing = {group: count - len(_COPIES.setdefault(group, [])) for group in groups.values()}
+    if max(missing.values()) > 0:
+        _align_group_counts(groups, device)
+    for group, number in missing.items():
+        ranks = dist.get_process_group_ranks(group)
+        options = {"timeout": group._get_backend(device).options._timeout, "backend": dist.get_backend(group)}
+        _COPIES[group] += [dist.new_group(ranks, use_local_synchronization=True, **options) for _ in range(number)]
+    return [
+        AxisGroups({axis: _COPIES[group][index] for axis, group in groups.items()}, groups.sent)
+        for index in range(count)
+    ]
+
+
+def _align_group_counts(groups: AxisGroups, device: torch.device) -> None:
+    """Give all ranks equally many process groups, because that number enters the name under which a new one meets."""
+    own = len(dist.distributed_c10d._world.pg_names)
+    largest = torch.tensor(own, device=device)
+    for group in groups.values():
+        dist.all_reduce(largest, op=dist.ReduceOp.MAX, group=group)
+    for _ in range(int(largest) - own):
+        dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)

@@ -1,0 +1,94 @@
+"""One step of a stack: in place if its rule allows that, and otherwise on stacked copies."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from simdist.optim.param_stack import ParamStack, UpdateSettings
+from simdist.optimizers.cost_accounting import apply_update
+from simdist.optimizers.param_groups import restore_unused_params
+from simdist.optimizers.pending_step import PendingStep
+from simdist.program.state_serialization import iter_tensors
+
+
+class StackUpdate:
+    """One step of a stack, for the parameters in ``used``.
+
+    Args:
+        is_early: Whether the step may be abandoned, so that nothing must change before :meth:`commit`. Otherwise
+            :meth:`compute` commits, which frees its temporaries while other stacks are still at work.
+
+    Attributes:
+        is_in_place: Whether the step reads the weights only when it is committed.
+    """
+
+    def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
+        self.stack = stack
+        self._settings = settings
+        self._is_early = is_early
+        self._used = {name: param in used for name, param in stack.params.items()}
+        self._dtype = next(iter(stack.params.values())).dtype
+        self.is_in_place = all(self._used.values()) and settings.rule._steps_in_place(stack.state, self._dtype)
+        a = stack.assignment
+        self._assignment = replace(a, rule=settings.rule, stack=replace(a.stack, decay=settings.decay))
+        self._state = stack.state if is_early else None
+        self._versions = [tensor._version for tensor in iter_tensors(self._state)]
+        self._pending: PendingStep | None = None
+        self._result: tuple[Tensor, Any] | None = None
+
+    def is_current(self, settings: UpdateSettings) -> bool:
+        """Return whether the state and the settings are still those from which an early update started."""
+        versions = [tensor._version for tensor in iter_tensors(self.stack.state)]
+        return settings == self._settings and self.stack.state is self._state and versions == self._versions
+
+    async def compute(self, grads: Mapping[Tensor, Tensor]) -> None:
+        """Compute the update from the padded gradient shards ``grads``."""
+        stack = self.stack
+        a = self._assignment
+        worker = a.worker(stack.worker).labelled("optimizer", a.stack.title)
+        if self.is_in_place:
+            if not self._is_early:
+                stack.detach_state()
+            batches = [self._to_entries(self._read_gradient(grads, param)) for param in stack.params.values()]
+            self._pending = await a.rule._begin_step(a.stack, batches, stack.state, worker, self._is_early)
+        else:
+            before = stack.stack_params(), stack.state
+            grad = a.joined({name: self._read_gradient(grads, param) for name, param in stack.params.items()})
+            self._result = await apply_update(a, before[0], grad, before[1], self._settings.lr, worker)
+            if not all(self._used.values()):
+                flags = {name: torch.tensor(flag, device=grad.device) for name, flag in self._used.items()}
+                self._result = restore_unused_params(a, flags, before, self._result)
+        worker.observations.clear()
+        if not self._is_early:
+            self.commit()
+
+    def commit(self) -> None:
+        """Overwrite the parameters and the state with the results of :meth:`compute`, unless that has done so."""
+        stack = self.stack
+        if self._pending is not None:
+            stack.detach_state()
+            for index, (name, param) in enumerate(stack.params.items()):
+                x = self._to_entries(stack.to_shard(param))
+                self._pending.apply(slice(index * len(x), (index + 1) * len(x)), x, stack.state, self._settings.lr)
+                stack.write_shard(name, x)
+            stack.state = self._pending.finish(stack.state)
+        elif self._result is not None:
+            new, stack.state = self._result
+            for name, shard in self._assignment.parted(new).items():
+                if self._used[name]:
+                    stack.write_shard(name, shard)
+        self._pending = None
+        self._result = None
+
+    def _read_gradient(self, grads: Mapping[Tensor, Tensor], param: Tensor) -> Tensor:
+        grad = grads[param].to(self._dtype) if param in grads else torch.zeros_like(self.stack.to_shard(param))
+        return -grad if self._settings.negates else grad
+
+    def _to_entries(self, shard: Tensor) -> Tensor:
+        """Return a parameter's padded shard as its entries of the stack, ``[entries, rows, ...]``."""
+        return shard.flatten(0, -3) if self._assignment.whole else shard[None]
