@@ -33,7 +33,7 @@ _NAMES = {
         "TwoLevel",
         "Wan",
     ],
-    "simdist.optim": ["OrthDion", "RuleOptimizer"],
+    "simdist.optim": ["build_optimizer", "OrthDion", "RuleOptimizer"],
     "simdist.optimizers": [
         "AdamW",
         "NAdam",

@@ -142,7 +142,10 @@ def _select_rule_state(
                 f"expected {own.replicas} of {own.shards}, because {stack.assignment.rule.name} cannot convert it"
             )
         # With averaged gradients, all replicas have the same state.
-        if not stack.syncs_replicas and (first := re.sub(r"@replica\d+", "@replica0", field.key)) in entry:
+        if (
+            not (stack.syncs_replicas or stack.is_local)
+            and (first := re.sub(r"@replica\d+", "@replica0", field.key)) in entry
+        ):
             selected[field.key] = entry[first]
     for field in list_residual_fields(stack):
         keys = [f"{field.name}@replica{replica}" for replica in range(origin.replicas)]

@@ -66,10 +66,16 @@ class Encoding:
 
     Attributes:
         step: The number of the step for which :meth:`begin_step` made this copy, which keys the codecs' noise.
+        purpose: The ledger's name for the messages, which also keys that noise.
+        interval: The steps of the job for each one of this optimizer.
 
     Raises:
         InputError: If a codec or compressor is invalid, or the optimizer does not average the gradients.
     """
+
+    #: Class attributes, because earlier pickles lack them.
+    purpose = "grad_reduce"
+    interval = 1
 
     def __init__(self, wire: Any, compression: Any, groups: ProcessGroups, seed: int) -> None:
         if isinstance(wire, Settings):
@@ -118,7 +124,7 @@ class Encoding:
     def begin_step(self, state: State) -> Encoding:
         """Return a copy for the next step, which reads ``state`` but does not change it until :meth:`commit`."""
         following = copy(self)
-        following.step = read_step(state) + 1
+        following.step = read_step(state) + self.interval
         following._entries = state
         following._results = {}
         return following
@@ -195,7 +201,7 @@ class Encoding:
                 method = self._method if self._method.whole else self._method.select_for_parameter(name, role)
                 if method is None or not method.takes(full_shape[-2:] if method.spans_shards else shape):
                     continue
-                worker = stack.worker.labelled("grad_reduce", name, "grads")
+                worker = stack.worker.labelled(self.purpose, name, "grads")
                 real = None
                 if stack.rows * worker.mesh.shards.size != full_shape[0]:
                     real = torch.arange(prod(shape), device=param.device) < to_local(param).numel()

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import Any, SupportsIndex, TypeAlias
+from typing import Any, ClassVar, SupportsIndex, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -19,9 +19,10 @@ from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
 from simdist.optim.backward_overlap import BackwardOverlap
-from simdist.optim.checkpoint_loading import match_groups, select_entries
+from simdist.optim.checkpoint_loading import Groups, match_groups, select_entries
 from simdist.optim.collectives import AxisGroups, run_program
 from simdist.optim.encoding import Encoding, Target, read_step
+from simdist.optim.gradient_norms import Clipping, compute_norm
 from simdist.optim.group_builder import GroupBuilder
 from simdist.optim.group_settings import make_rule
 from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
@@ -32,6 +33,7 @@ from simdist.optim.reduction_takeover import register_averaging_optimizer
 from simdist.optim.replica_checks import check_gradients_differ, check_weights_agree, compute_checksum, is_check_due
 from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
+from simdist.optim.rounding_check import check_updates_survive
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.stack_update import StackUpdate
 from simdist.optim.step_program import StepProgram
@@ -54,8 +56,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     _consolidated: Entries | None = None
     _exported: ExportedTensors | None = None
     _has_compared_gradients = False
-    _exchanges = 0
+    _steps = 0
+    _clipping: Clipping | None = None
     _sent_bytes: Mapping[str, int] = {}
+    #: Whether each replica steps on its own, and whether the parameters belong to a model that DDP may wrap.
+    _is_local: ClassVar[bool] = False
+    _may_be_wrapped: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -83,6 +89,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         if not (buckets is None or (type(buckets) is int and buckets > 0)):
             raise InputError(f"buckets: got {buckets!r}; expected a positive integer, or None")
         self._process_groups = ProcessGroups(replicas, ExchangeOptions(one_hop=bool(one_hop)))
+        self._process_groups.is_local = self._is_local
+        self._rounded_roles: set[str] = set()
         for key, value in {"buckets": buckets, "one_hop": one_hop}.items():
             if value:
                 self._process_groups.require_replicas(key)
@@ -111,7 +119,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self._wrappers.check_parameters()
         self._refresh()
         self._take_over()
-        if self._process_groups.replicas.size > 1 and not self._wrappers.has_wrapper:
+        if self._process_groups.replicas.size > 1 and self._may_be_wrapped and not self._wrappers.has_wrapper:
             start_search(self._builder.names, self._inspect_module)
         self._create_overlap()
         if module is not None:
@@ -190,6 +198,10 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         """Update the parameters that have a gradient, and return the result of ``closure``. All ranks must call it."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
+        self._take_step()
+        return loss
+
+    def _take_step(self) -> None:
         if self._overlap is not None:
             self._overlap.catch_up()
         self._refresh(collective=True)
@@ -218,20 +230,40 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             cancel_role_check(module)
             if is_finite and not grads:
                 check_not_replaced(module, names)
+        self._update(grads, is_finite, are_averaged)
+        self._consolidated = None
+        self._sent_bytes = groups.collect_sent_bytes()
+
+    def _update(self, grads: Mapping[Tensor, Tensor], is_finite: bool, are_averaged: bool) -> None:
+        """Update the parameters that have a padded gradient shard in ``grads``."""
         active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
         stacks = [views.stack for views in active]
-        with self._compare_replicas(grads, are_averaged):
+        with self._check_step(grads, are_averaged):
             if self._overlap is not None and self._overlap.finish(stacks, grads):
                 self._commit(self._overlap.encoding)
             elif is_finite:
                 self._run_step(stacks, grads)
         for views in self._cache.views:
             views.publish(self.state, stepped=views in active)
-        self._consolidated = None
-        self._sent_bytes = groups.collect_sent_bytes()
         if self._overlap is not None:
             self._overlap.expect(stacks, grads, self._begin_encoding())
-        return loss
+
+    @torch.no_grad()
+    def compute_grad_norm(self) -> Tensor:
+        """Return the mean of the replicas' gradient norms, which is equal on all ranks. All ranks must call it.
+
+        With ``replicas``, each has its own gradient, so use this to decide whether to skip a step. It is not finite if
+        any gradient is not, and sends one number between the replicas.
+        """
+        if self._overlap is not None:
+            self._overlap.catch_up()
+        self._refresh(collective=True)
+        groups = self._process_groups
+        stacks = self._cache.stacks
+        grads = {x: stack.to_shard(x.grad) for stack in stacks for x in stack.params.values() if x.grad is not None}
+        norm = run_program(compute_norm(stacks, grads, of_mean=False), groups.by_axis)
+        mean: Tensor = run_program(groups.replicas.mean(norm.reshape(1)), groups.by_axis)
+        return mean[0]
 
     def _begin_encoding(self) -> Encoding | None:
         return None if self._encoding is None else self._encoding.begin_step(self.state)
@@ -239,23 +271,25 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> None:
         program = self._prepare_step(stacks, grads, self._begin_encoding(), is_early=False)
         if self._cache.buckets is None:
-            program.run_in_turn(grads, self._process_groups.by_axis)
+            program.run_in_turn(grads, self._process_groups.by_axis, self._clipping)
         else:
             program.start_exchanges(grads, self._process_groups.by_axis).finish()
         self._commit(program.encoding)
 
     @contextmanager
-    def _compare_replicas(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
-        """Warn if the replicas have equal gradients in the first exchange, or other weights in one of a few."""
+    def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
+        """Warn if the replicas have equal gradients at first, or in a few steps other weights or lost updates."""
+        self._steps += bool(grads)
+        is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
         with ExitStack() as checks:
-            if grads and self._process_groups.can_compare_replicas:
+            if is_due:
+                checks.enter_context(check_updates_survive(self.param_groups, self._rounded_roles))
+            if is_due and self._process_groups.averaged.size > 1:
                 replicas = self._process_groups.by_axis["replicas"]
-                self._exchanges += 1
-                if is_check_due(self._exchanges):
-                    checks.enter_context(check_weights_agree(compute_checksum(grads.keys()), replicas, self._exchanges))
-                is_due = not (self._has_compared_gradients or (are_averaged and self._exchanges == 1))
-                if is_due and (checksum := compute_checksum(grads.values())):
-                    self._has_compared_gradients = True
+                checks.enter_context(check_weights_agree(compute_checksum(grads.keys()), replicas, self._steps))
+                if not (self._has_compared_gradients or (are_averaged and self._steps == 1)):
+                    checksum = compute_checksum(grads.values())
+                    self._has_compared_gradients = checksum != 0
                     checks.enter_context(check_gradients_differ(checksum, replicas))
             yield
 
@@ -267,7 +301,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
     ) -> StepProgram:
         updates = [StackUpdate(stack, self._read_settings(stack), used, is_early) for stack in stacks]
-        replicas = self._process_groups.replicas
+        replicas = self._process_groups.averaged
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
@@ -305,13 +339,14 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         for views in self._cache.views:
             state.update({param: views.strip_fields(state[param]) for param in views.stack.params.values()})
         keys = ("rule", "_process_groups", "_seed", "_factor_dtype", "_find_unused", "_builder", "_cache", "_encoding")
-        own = {key: getattr(self, key) for key in keys}
+        own = {key: getattr(self, key) for key in (*keys, "_clipping")}
         return {**super().__getstate__(), **own, "state": state, "_module": None, "_is_constructed": True}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
         # Scripts also call this method to replace only ``state``.
         if "_cache" in state:
+            self._rounded_roles = set()
             for views in self._cache.views:
                 views.publish(self.state)
             # A copy of DDP has no hook, and is still incomplete here if its module refers to this optimizer.
@@ -417,15 +452,17 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         params = chain.from_iterable(group["params"] for group in groups)
         entries = state_dict["state"]
         saved = {param: entries[key] for key, param in zip(keys, params, strict=True) if key in entries}
-
-        def select(targets: Sequence[Target]) -> Entries:
-            return select_entries(targets, self._encoding, saved, origin, self._exported)
-
-        self._cache.load(self.rule, groups, saved, select, self.state)
+        self._load_entries(groups, saved, origin)
         self.param_groups[:] = groups
         self._consolidated = None
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
+
+    def _load_entries(self, groups: Groups, saved: Entries, origin: Origin | None) -> None:
+        def select(targets: Sequence[Target]) -> Entries:
+            return select_entries(targets, self._encoding, saved, origin, self._exported)
+
+        self._cache.load(self.rule, groups, saved, select, self.state)
 
 
 class RuleOptimizer(RuleOptimizerBase):
@@ -442,7 +479,7 @@ class OrthDion(RuleOptimizerBase):
 
     It runs the same code as the scenario optimizer ``orth_dion``. Create it after ``fully_shard``, and before or after
     DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all replicas must
-    take or skip a step together, as they do under ``GradScaler``.
+    take or skip a step together, as they do under ``GradScaler`` or by :meth:`compute_grad_norm`.
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
@@ -487,7 +524,8 @@ class OrthDion(RuleOptimizerBase):
 
     Warns:
         UserWarning: Once each, if no role was given and no hidden matrix was found, if the forward pass contradicts the
-            estimated roles, if ``replicas`` have equal gradients, or if a setting such as ``amsgrad`` has no effect.
+            estimated roles, if ``replicas`` have equal gradients, if rounding undoes the updates of 16-bit weights, or
+            if a setting such as ``amsgrad`` has no effect. Now and then, if the weights of ``replicas`` differ.
     """
 
     def __init__(
@@ -552,7 +590,7 @@ def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
     """
     entries = [(stack, name, param) for stack in stacks for name, param in stack.params.items()]
     used = [param.grad is not None for _, _, param in entries]
-    replicas = groups.replicas
+    replicas = groups.averaged
     if replicas.size > 1 and find_unused and entries:
         flags = torch.tensor(used, dtype=torch.int32, device=entries[0][2].device)
         used = run_program(replicas.sum(flags), groups.by_axis).bool().tolist()

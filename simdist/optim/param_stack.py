@@ -71,11 +71,21 @@ class ParamStack:
         self.formats = self.read_formats()
         self.shard_axis = worker.mesh.shards.name if worker.mesh.shards.size > 1 else None
         self.rows = -(-assignment.shape[0] // worker.mesh.shards.size)
-        self.state: Any = assignment.rule.init(assignment.stack, self.stack_params(), assignment.worker(worker))
+        self.state: Any = assignment.rule.init(assignment.stack, self.stack_params(), self.rule_worker)
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker cannot be pickled, so the stack's owner creates another from ``shard_axis``.
         return {key: value for key, value in vars(self).items() if key != "worker"}
+
+    @property
+    def is_local(self) -> bool:
+        """Whether each replica updates the stack on its own, so that all of its state differs between them."""
+        return self.assignment.stack.mesh.replicas < self.worker.mesh.replicas.size
+
+    @property
+    def rule_worker(self) -> Worker:
+        """This rank as the rule sees it."""
+        return self.assignment.worker(self.worker.within("shards") if self.is_local else self.worker)
 
     @property
     def syncs_replicas(self) -> bool:

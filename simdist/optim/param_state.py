@@ -64,7 +64,7 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
         if layout in ("rows", "mean_rows", "shared"):
             averages = layout == "mean_rows" and stack.syncs_replicas
             kind: Literal["rows", "shared"] = "shared" if layout == "shared" and not a.whole else "rows"
-            fields.append(_Field(name, name + replica * averages, kind, averages))
+            fields.append(_Field(name, name + replica * (averages or stack.is_local), kind, averages))
         else:
             fields.append(_Field(name, name + replica + shard, "opaque"))
     return fields
@@ -72,7 +72,7 @@ def describe_fields(stack: ParamStack) -> list[_Field]:
 
 def list_residual_fields(stack: ParamStack) -> list[_Field]:
     """Return the fields of which each replica has its own on a mesh where the rule synchronizes the replicas."""
-    layouts = stack.assignment.rule.describe_state()
+    layouts = {} if stack.is_local else stack.assignment.rule.describe_state()
     return [one for one in describe_fields(stack) if one.kind == "rows" and layouts.get(one.name) == "mean_rows"]
 
 
@@ -105,7 +105,7 @@ def export_state(stack: ParamStack, means: Mapping[str, Tensor] | None = None) -
         return states
     keys = {key for field in describe_fields(stack) if field.kind == "rows" for key in (field.name, field.key)}
     return {
-        param: {key: _distribute_rows(x, param, "@" in key) if key in keys else x for key, x in state.items()}
+        param: {key: distribute_rows(x, param, "@" in key) if key in keys else x for key, x in state.items()}
         for param, state in states.items()
     }
 
@@ -117,7 +117,7 @@ async def average_state(stack: ParamStack) -> dict[str, Tensor]:
     return {name: await replicas.mean(getattr(stack.state, name), wire="statistics") for name in names}
 
 
-def _distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
+def distribute_rows(x: Tensor, param: Tensor, is_per_replica: bool) -> DTensor:
     """Return the padded shard ``x`` as a DTensor whose rows are sharded like those of ``param``."""
     assert isinstance(param, DTensor)
     mesh = param.device_mesh

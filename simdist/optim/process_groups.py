@@ -31,6 +31,7 @@ class ProcessGroups:
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
         replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
+        is_local: Whether the replicas keep their own gradients, and are synchronized by something else.
         by_axis: The process group of each axis, by name.
         hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
@@ -39,6 +40,7 @@ class ProcessGroups:
     _options = DEFAULT_OPTIONS
     hybrid_params: frozenset[Tensor] = frozenset()
     _required_key: str | None = None
+    is_local = False
     _waiting_key: str | None = None
 
     def __init__(self, replicas: Replicas, options: ExchangeOptions = DEFAULT_OPTIONS) -> None:
@@ -67,6 +69,7 @@ class ProcessGroups:
         """Return a copy that uses the same process groups, which cannot be copied."""
         copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"), self._options)
         copy.by_axis = AxisGroups(self.by_axis)
+        copy.is_local = self.is_local
         copy.ddp = deepcopy(self.ddp, memo)
         return copy
 
@@ -106,9 +109,14 @@ class ProcessGroups:
         return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
 
     @property
-    def can_compare_replicas(self) -> bool:
-        """Whether there are several replicas, and their tensors have real values."""
-        return self.replicas.size > 1 and not getattr(self.by_axis["replicas"], "has_placeholders", False)
+    def averaged(self) -> Axis:
+        """The axis over which a step averages."""
+        return Axis.from_rank("replicas", 1, 0) if self.is_local else self.replicas
+
+    @property
+    def has_placeholders(self) -> bool:
+        """Whether ``simdist launch`` runs the script on tensors without real values."""
+        return any(getattr(group, "has_placeholders", False) for group in self.by_axis.values())
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
         """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.

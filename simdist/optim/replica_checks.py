@@ -15,23 +15,26 @@ from torch import Tensor
 
 from simdist.optim.param_stack import to_local
 
-#: The elements of each tensor that a checksum reads at most.
+#: A sample of a larger tensor has about so many elements.
 _SAMPLES = 4096
 _MAX_INTERVAL = 1024
 
 
 def is_check_due(count: int) -> bool:
-    """Return whether to compare the weights before the ``count``-th exchange: 1, 2, 4, ... and then every 1,024th."""
+    """Return whether to check the ``count``-th step: 1, 2, 4, ... and then every 1,024th."""
     return count & (count - 1) == 0 or count % _MAX_INTERVAL == 0
+
+
+def take_sample(x: Tensor) -> Tensor:
+    """Return a copy of a few evenly spaced elements of this rank's shard."""
+    flat = to_local(x.detach()).flatten()
+    return flat[:: len(flat) // _SAMPLES | 1].clone(memory_format=torch.contiguous_format)
 
 
 def compute_checksum(tensors: Collection[Tensor]) -> int:
     """Return a number that is equal for equal shards on any device, and zero if the sampled elements are."""
-    sums = []
-    for x in map(to_local, tensors):
-        sample = x.detach().flatten()[:: x.numel() // _SAMPLES | 1].clone(memory_format=torch.contiguous_format)
-        sums.append(sample.view(torch.int16).sum())
-    return int(torch.stack([one.to(sums[0].device) for one in sums]).sum()) if sums else 0
+    sums = [take_sample(x).view(torch.int16).sum() for x in tensors]
+    return int(torch.stack([one.to(sums[0].device) for one in sums]).sum())
 
 
 @contextmanager
@@ -39,7 +42,7 @@ def check_gradients_differ(checksum: int, replicas: dist.ProcessGroup) -> Iterat
     """Warn if the next replica's gradients have the same checksum. The body must run a collective over ``replicas``."""
     is_equal = _publish("gradients", checksum, replicas)
     yield
-    if is_equal():
+    if checksum and is_equal():
         warnings.warn(
             "replicas: the gradients are equal on two replicas, so they arrive already averaged, or the replicas read "
             "the same batches. The optimizer's messages then add to an all-reduce instead of replacing it. Pass the "

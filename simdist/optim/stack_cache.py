@@ -208,7 +208,7 @@ class StackCache:
     ) -> list[ParamStack]:
         worker = self._process_groups.make_worker(axis, self._seed)
         infos = [ParamInfo.from_param(name, param, layout.roles[index]) for name, param in params.items()]
-        mesh = MeshShape(worker.mesh.replicas.size, worker.mesh.shards.size)
+        mesh = MeshShape(self._process_groups.averaged.size, worker.mesh.shards.size)
         return [ParamStack(a, params, index, worker) for a in stacks(layout.rules[index], infos, mesh, skips=True)]
 
     def _commit(

@@ -50,7 +50,7 @@ class StackUpdate:
         """Compute the update from the padded gradient shards ``grads``."""
         stack = self.stack
         a = self._assignment
-        worker = a.worker(stack.worker).labelled("optimizer", a.stack.title)
+        worker = stack.rule_worker.labelled("optimizer", a.stack.title)
         if self.is_in_place:
             if not self._is_early:
                 stack.detach_state()

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from simdist.optim.collectives import AxisGroups, ProgramRun, run_program
 from simdist.optim.encoding import Encoding, Target
+from simdist.optim.gradient_norms import Clipping
 from simdist.optim.stack_update import StackUpdate
 from simdist.program import Axis, together
 from simdist.program.concurrency import together_in_exchanges
@@ -33,9 +34,14 @@ class StepProgram(NamedTuple):
     encoding: Encoding | None
     factor_dtype: torch.dtype | None
 
-    def run_in_turn(self, grads: Gradients, groups: AxisGroups) -> None:
-        """Average the gradients first, and then update all stacks."""
+    def run_in_turn(self, grads: Gradients, groups: AxisGroups, clipping: Clipping | None) -> None:
+        """Average the gradients first, and then update all stacks. Only ``clipping`` modifies gradients."""
+        stacks = [target.stack for target in self.targets]
+        if clipping is not None and clipping.is_per_replica:
+            run_program(self._encode(clipping.apply(stacks, grads)), groups)
         means = self.average_gradients(grads, groups)
+        if clipping is not None and not clipping.is_per_replica:
+            run_program(self._encode(clipping.apply(stacks, means)), groups)
         program = together(*(update.compute(means) for update in self.updates))
         run_program(self._encode(program), groups, self.factor_dtype)
 

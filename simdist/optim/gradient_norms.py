@@ -1,0 +1,46 @@
+"""The norm of a script's gradients over all shards, and clipping as a scenario's ``clip_grad_norm`` does it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from simdist.optim.param_stack import ParamStack
+from simdist.parallelism.grad_clipping import EPS
+
+
+class Clipping(NamedTuple):
+    """The largest norm of each replica's own gradient if ``is_per_replica``, and otherwise of their mean."""
+
+    limit: float
+    is_per_replica: bool
+
+    async def apply(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> None:
+        """Scale the padded gradient shards in place."""
+        norm = await compute_norm(stacks, grads, of_mean=not self.is_per_replica)
+        factor = (self.limit / (norm + EPS)).clamp(max=1.0)
+        for grad in grads.values():
+            grad.mul_(factor.to(grad.device))
+
+
+async def compute_norm(stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor], of_mean: bool) -> Tensor:
+    """Return the norm of this replica's gradient, given its padded shards, in at least float32.
+
+    Args:
+        of_mean: Whether to average the gradients that a rule would keep apart first, for the norm alone.
+    """
+    by_axis: dict[str | None, list[Tensor]] = defaultdict(list)
+    for stack in stacks:
+        shards = [grads[param] for param in stack.params.values() if param in grads]
+        if shards and of_mean and stack.syncs_replicas:
+            shards = list(await stack.worker.mesh.replicas.mean(torch.stack(shards), wire="grads"))
+        for x in shards:
+            norm = torch.linalg.vector_norm(x, dtype=torch.promote_types(x.dtype, torch.float32))
+            by_axis[stack.shard_axis].append(norm.square())
+    axes = {stack.shard_axis: stack.worker.mesh.shards for stack in stacks}
+    sums = [(await axes[name].sum(torch.stack(squares), wire="statistics")).sum() for name, squares in by_axis.items()]
+    return torch.stack(sums).sum().sqrt() if sums else torch.zeros(())

@@ -1,0 +1,228 @@
+"""An optimizer whose replicas train on their own, and take an outer step together at the end of each round.
+
+The outer step is that of a second optimizer. Its parameters are the *anchors*, the common weights at the start of the
+round, and its gradients are each replica's change since then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.utils.hooks import RemovableHandle
+
+from simdist.aggregation import Aggregation
+from simdist.errors import InputError
+from simdist.optim.checkpoint_loading import Groups
+from simdist.optim.group_settings import get_default_rates, select_rule
+from simdist.optim.optimizer import RuleOptimizerBase
+from simdist.optim.param_stack import find_split_dims, to_local
+from simdist.optim.param_state import ONE_FILE_HINT, distribute_rows, to_own_rows
+from simdist.optim.rank_state import Entries, Origin
+from simdist.optim.roles import unwrap_module
+from simdist.optimizers import Rule
+
+_OUTER = "outer_"
+_ANCHOR = "anchor"
+_WEIGHTS = "weights@replica"
+_STEPS = "local_steps"
+
+
+class OuterLoop(NamedTuple):
+    """What a scenario's schedule does at the end of each round of ``every`` steps.
+
+    Attributes:
+        wire, compression: How the changes and the outer optimizer's own messages are sent.
+        compute_matrix_scale: Returns the factor on an outer matrix optimizer's rate, given the number of steps taken.
+    """
+
+    every: int
+    rule: Rule
+    wire: Mapping[str, str]
+    compression: Aggregation | None
+    compute_matrix_scale: Callable[[int], float]
+
+
+class _OuterOptimizer(RuleOptimizerBase):
+    _may_be_wrapped = False
+
+
+class LocalUpdateOptimizer(RuleOptimizerBase):
+    """Steps ``rule`` on each replica's own gradients, and then ``loop``. See :class:`simdist.optim.OrthDion`.
+
+    Its state includes this replica's weights, because within a round a trainer saves only those of the first.
+    """
+
+    _is_local = True
+    _restore_hook: RemovableHandle | None = None
+
+    def __init__(self, model: nn.Module, rule: Rule, loop: OuterLoop, **options: Any) -> None:
+        self._loop = loop
+        self._local_steps = 0
+        self._outer: _OuterOptimizer | None = None
+        self._anchors: dict[str, Tensor] = {}
+        self._loaded_weights: dict[Tensor, Tensor] = {}
+        super().__init__(model, rule, **options)
+
+    def __getstate__(self) -> dict[str, Any]:
+        keys = ("_loop", "_local_steps", "_outer", "_anchors", "_loaded_weights")
+        return super().__getstate__() | {key: getattr(self, key) for key in keys}
+
+    def _update(self, grads: Mapping[Tensor, Tensor], is_finite: bool, are_averaged: bool) -> None:
+        self._forget_loaded_weights()
+        outer = self._prepare_outer()
+        super()._update(grads, is_finite, are_averaged)
+        self._local_steps += bool(grads)
+        if grads and self._local_steps % self._loop.every == 0:
+            self._synchronize(outer)
+
+    def _synchronize(self, outer: _OuterOptimizer) -> None:
+        params = self._get_trained()
+        for name, anchor in self._anchors.items():
+            anchor.grad = anchor.clone()
+            to_local(anchor.grad).sub_(to_local(params[name]) if name in params else to_local(anchor))
+        scale = self._loop.compute_matrix_scale(self._local_steps)
+        for group in outer.param_groups:
+            factor = scale if select_rule(outer.rule, group).by_matrix else 1.0
+            group["lr"] = factor * get_default_rates(outer.rule, group["role"])["lr"]
+        outer._take_step()
+        outer.zero_grad()
+        for name, param in params.items():
+            to_local(param).copy_(to_local(self._anchors[name]))
+        self._process_groups.by_axis.sent.extend(outer.sent_bytes.items())
+
+    def _get_trained(self) -> dict[str, Tensor]:
+        return {name: param for stack in self._cache.stacks for name, param in stack.params.items()}
+
+    def _prepare_outer(self) -> _OuterOptimizer:
+        """Return the outer optimizer, with an anchor for each trained parameter. The first step fixes them."""
+        params = self._get_trained()
+        if self._outer is None or not self._local_steps:
+            self._anchors = {name: _create_anchor(param) for name, param in params.items()}
+            self._outer = self._create_outer(self._anchors, self.param_groups)
+        elif added := {name: _create_anchor(param) for name, param in params.items() if name not in self._anchors}:
+            self._anchors |= added
+            for group in _group_anchors(added, self.param_groups):
+                self._outer.add_param_group(group)
+        return self._outer
+
+    def _create_outer(self, anchors: Mapping[str, Tensor], groups: Groups) -> _OuterOptimizer:
+        replicas = self._process_groups.by_axis.get("replicas")
+        outer = _OuterOptimizer(
+            _group_anchors(anchors, groups),
+            self._loop.rule,
+            replicas=replicas,
+            seed=self._seed,
+            wire=self._loop.wire if replicas else None,
+            compression=self._loop.compression if replicas else None,
+            buckets=1 if replicas else None,
+            one_hop=self._process_groups.replicas.one_hop,
+        )
+        if outer._encoding is not None:
+            outer._encoding.purpose = "outer_sync"
+            outer._encoding.interval = self._loop.every
+        return outer
+
+    def _export_entries(self, means: Sequence[Mapping[str, Tensor]]) -> Entries:
+        entries = super()._export_entries(means)
+        outer = self._prepare_outer()
+        outer._refresh()
+        outer_entries = outer._export_entries([{}] * len(outer._cache.stacks))
+        for name, param in self._get_trained().items():
+            anchor = self._anchors[name]
+            weights = _create_anchor(param)
+            to_local(weights).copy_(self._loaded_weights.get(param, to_local(param)))
+            entries[param] |= {f"{_OUTER}{key}": x for key, x in outer_entries[anchor].items()}
+            entries[param] |= {_ANCHOR: anchor.detach().clone(), self._weights_key: weights.detach()}
+            entries[param][_STEPS] = torch.tensor(self._local_steps)
+        return entries
+
+    @property
+    def _weights_key(self) -> str:
+        return f"{_WEIGHTS}{self._process_groups.replicas.index}"
+
+    def _load_entries(self, groups: Groups, saved: Entries, origin: Origin | None) -> None:
+        replicas = self._process_groups.replicas.size
+        if origin is not None and origin.replicas != replicas:
+            raise InputError(
+                f"got the state of {origin.replicas} replicas; expected {replicas}, because each has its own weights "
+                "and inner optimizer"
+            )
+        names = self._builder.names
+        anchors = {names[x]: _create_anchor(x, _read(entry, _ANCHOR, x, names[x])) for x, entry in saved.items()}
+        weights = {x: _read(entry, self._weights_key, x, names[x]) for x, entry in saved.items()}
+        outer = self._create_outer(anchors, groups)
+        outer._exported = self._exported
+        outer_entries = {
+            anchors[names[param]]: {key.removeprefix(_OUTER): x for key, x in entry.items() if key.startswith(_OUTER)}
+            for param, entry in saved.items()
+        }
+        outer._load_entries(outer.param_groups, outer_entries, origin)
+        own_keys = (_OUTER, _ANCHOR, _WEIGHTS, _STEPS)
+        inner = {
+            x: {key: one for key, one in entry.items() if not key.startswith(own_keys)} for x, entry in saved.items()
+        }
+        super()._load_entries(groups, inner, origin)
+        self._outer = outer
+        self._anchors = anchors
+        self._local_steps = max(int(entry[_STEPS]) for entry in saved.values())
+        self._forget_loaded_weights()
+        if self._local_steps % self._loop.every:
+            self._restore_weights(weights)
+
+    def _restore_weights(self, weights: Mapping[Tensor, Tensor]) -> None:
+        """Write this replica's weights now, and again before the model runs, because loaders and DDP overwrite them."""
+
+        def write(*_: Any) -> None:
+            with torch.no_grad():
+                for param, shard in self._loaded_weights.items():
+                    to_local(param).copy_(shard)
+
+        def write_last(*_: Any) -> None:
+            write()
+            self._forget_loaded_weights()
+
+        self._loaded_weights = {param: shard.to(param.device, copy=True) for param, shard in weights.items()}
+        write()
+        if self._module is not None and (module := self._module()) is not None:
+            hook = torch.compiler.disable(write_last)
+            self._restore_hook = unwrap_module(module).register_forward_pre_hook(hook, prepend=True)
+
+    def _forget_loaded_weights(self) -> None:
+        self._loaded_weights = {}
+        if self._restore_hook is not None:
+            self._restore_hook.remove()
+            self._restore_hook = None
+
+
+def _create_anchor(param: Tensor, shard: Tensor | None = None) -> Tensor:
+    """Return a copy of a parameter, or of other values for its shard, on the mesh of this replica alone."""
+    values = (to_local(param) if shard is None else shard).detach()
+    if isinstance(param, DTensor) and find_split_dims(param):
+        return distribute_rows(values.to(param.device, param.dtype), param, is_per_replica=True).requires_grad_()
+    return values.to(param.device, param.dtype, copy=True).requires_grad_()
+
+
+def _group_anchors(anchors: Mapping[str, Tensor], groups: Groups) -> list[dict[str, Any]]:
+    """Return a parameter group for each role that ``groups`` give to the anchors' names."""
+    by_role: dict[str, list[tuple[str, Tensor]]] = {}
+    for group in groups:
+        for name in filter(anchors.__contains__, group["param_names"]):
+            by_role.setdefault(group["role"], []).append((name, anchors[name]))
+    return [{"params": params, "role": role} for role, params in by_role.items()]
+
+
+def _read(entry: Mapping[str, Any], key: str, param: Tensor, name: str) -> Tensor:
+    """Return this rank's shard of a saved copy of a parameter. Raise InputError if it is missing or does not fit."""
+    if not isinstance(saved := entry.get(key), Tensor):
+        raise InputError(
+            f"got the state {sorted(entry)} for {name!r}; expected {key!r}. Load the state_dict() that this rank saved "
+            f"with the same schedule. {ONE_FILE_HINT}"
+        )
+    shard = to_own_rows(saved, param)
+    if shard.shape != to_local(param).shape:
+        raise InputError(f"got the shape {tuple(saved.shape)} for {key!r} of {name!r}; expected {tuple(param.shape)}")
+    return shard

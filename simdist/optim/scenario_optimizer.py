@@ -1,0 +1,163 @@
+"""The optimizer and the learning rate scheduler with which a training script repeats a scenario's method."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
+
+from simdist.codecs import native
+from simdist.errors import InputError
+from simdist.files.import_trust import block_bundled_imports
+from simdist.optim.gradient_norms import Clipping
+from simdist.optim.group_settings import ParamGroup
+from simdist.optim.local_updates import LocalUpdateOptimizer, OuterLoop
+from simdist.optim.optimizer import RuleOptimizer, RuleOptimizerBase
+from simdist.optim.process_groups import Replicas
+from simdist.optim.uncarried_settings import list_uncarried_settings
+from simdist.optimizers.learning_rate import LearningRate
+from simdist.parallelism import Compressions
+from simdist.parallelism.job import Job
+from simdist.scenario import Scenario
+from simdist.scenario.loading import load_scenario, override
+from simdist.schedules.every_step import EveryStep
+from simdist.schedules.local.outer_loop import OuterLoopSchedule
+
+if TYPE_CHECKING:
+    from simdist.workloads.workload import Task
+
+
+def build_optimizer(
+    scenario: Scenario | str | os.PathLike[str],
+    model: nn.Module,
+    settings: Mapping[str, Any] | None = None,
+    *,
+    replicas: Replicas = None,
+    roles: Mapping[str, str] | None = None,
+    find_unused_parameters: bool = False,
+    trust: bool = False,
+) -> tuple[torch.optim.Optimizer, LambdaLR]:
+    """Return the optimizer and the scheduler that train ``model`` as a scenario trains its own, under DDP or FSDP2.
+
+    They carry its optimizer, learning rate schedule, weight decay, clipping, codecs, compression and overlap. With a
+    schedule such as ``diloco``, ``muloco`` or ``sparseloco``, ``step()`` also takes the outer step at the end of each
+    round. Step the scheduler after each ``step()``, and do not clip again. The optimizer has the methods of
+    :class:`OrthDion`.
+
+    Examples:
+        >>> scenario = Scenario(workload={"name": "teacher"}, optimizer={"name": "muon", "lr": 0.02})
+        >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
+        >>> optimizer, scheduler = build_optimizer(scenario, model, {"steps": 1000, "lr_schedule.warmup": 4})
+        >>> optimizer.param_groups[0]["lr"]
+        0.005
+
+    Args:
+        scenario: A scenario, its Python or YAML file, or a run folder.
+        model: The model to train, before or after DDP wraps it, and after ``fully_shard``.
+        settings: Overrides by dotted key. Set ``steps`` to the length of the job, over which the learning rate decays.
+        replicas, find_unused_parameters: As for :class:`OrthDion`. By default, ``replicas`` is the model.
+        roles: As for :class:`OrthDion`. By default, the scenario's ``workload.roles``.
+        trust: Whether to import code that is stored with a run folder or YAML file.
+
+    Raises:
+        InputError: If the scenario is invalid, or its schedule neither averages in every step nor takes outer steps.
+
+    Warns:
+        UserWarning: Once, naming each setting that affects the scenario's updates or bytes and is not carried over.
+    """
+    if not isinstance(model, nn.Module):
+        raise InputError(f"model: got a value of type {type(model).__name__}; expected a torch.nn.Module")
+    if not isinstance(scenario, Scenario):
+        with block_bundled_imports(Path(scenario), trusted=trust):
+            scenario = load_scenario(os.fspath(scenario))
+    scenario = override(scenario, settings or {})
+    job = _describe_job(scenario)
+    options = {
+        "replicas": model if replicas is None else replicas,
+        "roles": getattr(scenario.workload, "roles", None) if roles is None else roles,
+        "seed": scenario.seed,
+        "find_unused_parameters": find_unused_parameters,
+    }
+    optimizer = _create_optimizer(scenario, job, model, options)
+    if scenario.clip_grad_norm is not None:
+        optimizer._clipping = Clipping(scenario.clip_grad_norm, scenario.clip_grad_scope == "replica")
+    if scenario.weight_decay_groups:
+        _divide_by_weight_decay(optimizer, job)
+    if notes := list_uncarried_settings(scenario, optimizer):
+        warnings.warn("\n  ".join(["these settings of the scenario are not carried over:", *notes]), stacklevel=2)
+    batch_size = scenario.schedule.count_batch_workers(job) * job.accumulate * job.micro_batch
+    return optimizer, LambdaLR(optimizer, partial(_compute_rate, job.lr_schedule, job.steps, batch_size))
+
+
+def _describe_job(scenario: Scenario) -> Job:
+    """Return the job from which a schedule derives its optimizers. The script supplies the task."""
+    batch = getattr(scenario.workload, "batch", None)
+    if scenario.lr_schedule.scaling != "none" and not isinstance(batch, int):
+        raise InputError(
+            f"lr_schedule.scaling: got {scenario.lr_schedule.scaling!r} with a workload that sets no batch; expected "
+            "'none' and a scaled optimizer.lr"
+        )
+    return Job(
+        task=cast("Task", None),
+        rule=scenario.optimizer.unwrap(),
+        mesh=scenario.mesh.shape.per_stage,
+        steps=scenario.steps,
+        seed=scenario.seed,
+        lr_schedule=scenario.lr_schedule,
+        compressions=Compressions(scenario.compression.replicas),
+        accumulate=scenario.accumulate,
+        weight_decay_groups=scenario.weight_decay_groups,
+        micro_batch=batch if isinstance(batch, int) else 1,
+    )
+
+
+def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: dict[str, Any]) -> RuleOptimizerBase:
+    schedule = scenario.schedule
+    # A tensor in the run's own dtype is sent in the model's.
+    codecs = {kind: codec for kind, codec in scenario.codecs.items() if codec != native(scenario.dtype)}
+    wire = {kind: codecs[kind] for kind in ("factors", "statistics") if kind in codecs}
+    gradient_codec = codecs.get("outer") if "outer" in scenario.codecs else codecs.get("grads")
+    between_replicas = wire | ({"grads": gradient_codec} if gradient_codec else {})
+    options = options | {"one_hop": scenario.mesh.one_hop}
+    if type(schedule).program is EveryStep.program:
+        if scenario.mesh.replicas == 1:
+            return RuleOptimizer(model, job.rule, wire=wire, **options)
+        overlaps = scenario.overlap.overlaps_updates and scenario.clip_grad_norm is None
+        options["buckets"] = getattr(scenario.overlap, "buckets", None) if overlaps else None
+        return RuleOptimizer(model, job.rule, wire=between_replicas, compression=job.compressions.replicas, **options)
+    if not isinstance(schedule, OuterLoopSchedule) or type(schedule).program is not OuterLoopSchedule.program:
+        raise InputError(
+            f"schedule: got {schedule.name!r}, which a training script cannot run; expected every_step, or an outer "
+            "optimizer on the whole model: diloco, muloco, sparseloco or local_sgd"
+        )
+    outer = schedule.averages("replicas", job)
+    scale = partial(schedule.compute_matrix_scale, job)
+    loop = OuterLoop(schedule.every, outer.rule, between_replicas, outer.compressions.replicas, scale)
+    return LocalUpdateOptimizer(model, schedule.averages("shards", job).rule, loop, wire=wire, **options)
+
+
+def _divide_by_weight_decay(optimizer: RuleOptimizerBase, job: Job) -> None:
+    """Split each parameter group by the weight decay that the job assigns to the names."""
+    groups: list[dict[str, Any]] = []
+    for group in optimizer.param_groups:
+        by_decay: dict[float, dict[str, Tensor]] = defaultdict(dict)
+        for name, param in zip(group["param_names"], group["params"], strict=True):
+            decay = job.decay_of(name)
+            by_decay[group["weight_decay"] if decay is None else decay][name] = param
+        for decay, params in by_decay.items():
+            own = {"params": [*params.values()], "param_names": [*params], "weight_decay": decay}
+            groups.append(ParamGroup(group | own, optimizer.rule))
+    optimizer.param_groups[:] = groups
+
+
+def _compute_rate(rates: LearningRate, steps: int, batch_size: int, step: int) -> float:
+    """Return the factor on the learning rate after ``step`` steps. A longer job keeps the final one."""
+    return rates.at_batch_size(min(step, steps), steps, 1.0, batch_size)

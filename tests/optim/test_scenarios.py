@@ -1,0 +1,117 @@
+"""``build_optimizer`` makes a scenario's updates and sends its bytes, or names the settings that it leaves out."""
+
+import pytest
+import torch
+
+import simdist
+from simdist.errors import InputError
+from simdist.optim import build_optimizer
+from simdist.optim.uncarried_settings import UNCARRIED
+from simdist.scenario.loading import override
+from tests.optim import scenario_checks
+from tests.optim.scenario_checks import RESUMED, ROUTES, RUNS, STEPS, make_model, make_scenario
+from tests.optim.torchrun import run_torchrun
+from tests.optim.trainer_checks import compute_loss, draw_batch
+
+CARRIED = {"seed", "steps", "optimizer", "schedule", "lr_schedule", "wire", "compression", "overlap"}
+CARRIED |= {"clip_grad_norm", "clip_grad_scope", "weight_decay_groups"}
+COMPARED_WITH_THE_JOB = {"dtype", "mesh"}
+WITHOUT_EFFECT_ON_THE_METHOD = {"name", "label", "workload", "network", "compute", "engine", "diagnostics", "losses"}
+WITHOUT_EFFECT_ON_THE_METHOD |= {"checkpoint", "accumulate_sync", "activation_checkpointing"}
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("scenarios")
+    run_torchrun(4, scenario_checks.__file__, folder)
+    return [torch.load(folder / f"{rank}.pt") for rank in range(4)]
+
+
+def make_single(name, **settings):
+    return override(make_scenario(name, 1), {"mesh.replicas": 1, **settings})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "shards"), RUNS)
+def test_ranks_make_the_updates_and_send_the_bytes_of_the_scenario(ranks, name, shards, tmp_path):
+    run = simdist.run(make_scenario(name, shards), tmp_path, progress=False)
+    for found in ranks:
+        torch.testing.assert_close(found[name, shards]["params"], dict(run.parameters), rtol=0, atol=1e-9)
+    ledger = run.ledger.query(
+        "axis == 'replicas' and purpose in ['grad_reduce', 'grad_clip', 'optimizer', 'outer_sync']"
+    )
+    expected = ledger.groupby("step").sent_bytes_total.sum().reindex(range(1, STEPS + 1), fill_value=0)
+    sent = torch.tensor([found[name, shards]["sent"] for found in ranks[:: 2 // shards]]).sum(0)
+    assert sent.tolist() == expected.tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("name", "shards"), [run for run in RUNS if run[0] in RESUMED])
+def test_jobs_resume_exactly_within_a_round(ranks, name, shards, route):
+    for found in ranks:
+        torch.testing.assert_close(found[name, shards][route], found[name, shards]["params"], rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_the_first_ranks_file_cannot_resume_another_replica(ranks):
+    assert "weights@replica1" in ranks[2]["first rank's file"]
+
+
+@pytest.mark.parametrize("name", ["global clipping", "replica clipping", "diloco", "outer orth_dion"])
+def test_one_process_repeats_a_run_folder_across_a_checkpoint(name, tmp_path):
+    run = simdist.run(make_single(name, **{"wire.outer": None}), tmp_path, progress=False)
+    model = make_model()
+    optimizer, scheduler = build_optimizer(tmp_path, model)
+    for step in range(1, STEPS + 1):
+        if step == 5:
+            states = optimizer.state_dict(), scheduler.state_dict(), model.state_dict()
+            model = make_model()
+            optimizer, scheduler = build_optimizer(tmp_path, model)
+            for target, state in zip((optimizer, scheduler, model), states, strict=True):
+                target.load_state_dict(state)
+        tokens, targets = draw_batch(0, step)
+        compute_loss(model(tokens), targets).backward()
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+    torch.testing.assert_close(dict(model.state_dict()), dict(run.parameters), rtol=0, atol=1e-9)
+
+
+def test_every_section_is_carried_named_or_without_effect():
+    named = {key.partition(".")[0] for key in UNCARRIED}
+    assert (
+        CARRIED | named | COMPARED_WITH_THE_JOB | WITHOUT_EFFECT_ON_THE_METHOD == simdist.Scenario.model_fields.keys()
+    )
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"accumulate": 2},
+        {"dtype": "float32"},
+        {"mesh.replicas": 2},
+        {"evaluation.ema": 0.9},
+        {"precision.param_dtype": "bfloat16"},
+        {"schedule.offload": True},
+        {"steps": 7},
+        {"weight_decay_groups": {"missing": 0.1}},
+        {"lr_schedule.scaling": "sqrt", "lr_schedule.reference_batch": 8},
+    ],
+    ids=str,
+)
+def test_a_setting_that_is_left_out_is_named(settings):
+    with pytest.warns(UserWarning, match="not carried over") as caught:
+        build_optimizer(make_single("muloco"), make_model(), settings)
+    [line] = str(caught[0].message).splitlines()[1:]
+    assert line.strip().startswith(next(iter(settings)))
+
+
+def test_another_schedule_is_rejected():
+    with pytest.raises(InputError, match="schedule: got 'streaming_diloco'"):
+        build_optimizer(make_single("sparseloco", schedule="streaming_diloco"), make_model())
+
+
+def test_a_job_that_outlasts_the_scenario_keeps_the_final_rate():
+    _, scheduler = build_optimizer(make_single("replica clipping", **{"lr_schedule.final": 0.25}), make_model())
+    assert [scheduler.lr_lambdas[0](step) for step in (STEPS, 2 * STEPS)] == [0.25, 0.25]
