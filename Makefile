@@ -88,10 +88,10 @@ test-torchtitan: $(STAMP) ## train, save and resume with simdist.optim in torcht
 # The oldest and the newest release in simdist/launcher/torch_versions.py. Each takes about 5 GB.
 LAUNCHER_TORCH ?= $(shell $(BIN)/python -c 'from simdist.launcher.torch_versions import SUPPORTED_TORCH as V; print(V[0], V[-1])')
 
-test-launcher-versions: $(STAMP) ## run the launcher's tests on the oldest and newest torch that it accepts (not in CI)
+test-launcher-versions: $(STAMP) ## run the tests of the launcher and simdist.optim on the oldest and newest accepted torch (not in CI)
 	for version in $(LAUNCHER_TORCH); do \
 		test -d build/torch-$$version || $(BIN)/python -m pip install --quiet --target build/torch-$$version "torch==$$version.*" || exit; \
-		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/launcher || exit; \
+		PYTHONPATH="$(CURDIR)/build/torch-$$version" $(PYTEST) -m "not (gpu or root or bench)" tests/launcher tests/optim || exit; \
 	done
 
 test-lowest: $(LOWEST)/.installed ## test the oldest versions that pyproject.toml allows (Python 3.10 or 3.11; not in CI)

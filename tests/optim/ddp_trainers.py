@@ -1,5 +1,7 @@
 """A small Llama in transformers' Trainer, Accelerate and Lightning. Each function returns this rank's losses."""
 
+from functools import partial
+
 import lightning
 import torch.distributed as dist
 import transformers
@@ -18,7 +20,7 @@ from tests.optim.trainer_checks import (
 )
 
 
-def train_in_trainer(folder, resumes):
+def train_in_trainer(folder, resumes, method="recipe"):
     losses = []
 
     def record_loss(output, labels, num_items_in_batch):
@@ -36,11 +38,10 @@ def train_in_trainer(folder, resumes):
         per_device_train_batch_size=BATCH,
         train_sampling_strategy="sequential",
         average_tokens_across_devices=False,
-        lr_scheduler_type="constant",
         max_grad_norm=0,
         disable_tqdm=True,
     )
-    trainer = load_snippet("OrthDionTrainer")(
+    trainer = load_snippet("OrthDionTrainer", method)(
         make_llama(), arguments, train_dataset=examples, compute_loss_func=record_loss
     )
     trainer.train(str(folder / f"checkpoint-{SAVED_STEP}") if resumes else None)
@@ -49,7 +50,7 @@ def train_in_trainer(folder, resumes):
 
 def train_in_accelerate(folder, resumes):
     accelerator = Accelerator(cpu=True)
-    model, optimizer = load_snippet("prepare")(accelerator, make_llama())
+    model, optimizer, scheduler = load_snippet("prepare", "recipe")(accelerator, make_llama())
     if resumes:
         accelerator.load_state(folder)
     losses = []
@@ -59,6 +60,7 @@ def train_in_accelerate(folder, resumes):
         losses.append(loss.item())
         accelerator.backward(loss)
         optimizer.step()
+        scheduler.step()
         optimizer.zero_grad()
         if step == SAVED_STEP:
             accelerator.save_state(folder)
@@ -68,7 +70,7 @@ def train_in_accelerate(folder, resumes):
 def train_in_lightning(folder, resumes):
     losses = []
 
-    class LanguageModel(load_snippet("OrthDionModule")):
+    class LanguageModel(load_snippet("OrthDionModule", "recipe")):
         def __init__(self):
             super().__init__()
             # The parameters keep their names, which key the random streams.
@@ -96,4 +98,9 @@ def train_in_lightning(folder, resumes):
     return losses
 
 
-TRAINERS = {"transformers": train_in_trainer, "accelerate": train_in_accelerate, "lightning": train_in_lightning}
+TRAINERS = {
+    "transformers": train_in_trainer,
+    "accelerate": train_in_accelerate,
+    "lightning": train_in_lightning,
+    "transformers with muloco": partial(train_in_trainer, method="muloco"),
+}

@@ -32,8 +32,8 @@ METHODS = {
     "powersgd": lambda model, **options: RuleOptimizer(model, AdamW(lr=0.01), compression="powersgd", **options),
 }
 #: Loops that change something between the backward pass and the step, in every step.
-SPOILING_LOOPS = ["clip", "edit data on one rank", "late rate", "late decay", "edit state"]
-HARMLESS_LOOPS = ["no_sync", "growing batch", "skip", "reload", "one cycle", "new rank", "dropout"]
+SPOILING_LOOPS = ["clip", "edit data on one rank", "late rate", "negate", "edit state"]
+HARMLESS_LOOPS = ["late decay", "no_sync", "growing batch", "skip", "reload", "one cycle", "new rank", "dropout"]
 QUICK_RUNS = [
     ("orth_dion", "plain", (2, 1)),
     ("recipe", "plain", (2, 2)),
@@ -97,6 +97,8 @@ def spoil(loop, model, optimizer, step):
     elif loop == "edit data on one rank" and dist.get_rank() < 2:
         with torch.no_grad():
             getattr(last.grad, "_local_tensor", last.grad).data.mul_(2)
+    elif loop == "negate":
+        last.grad.data.neg_()
     elif loop == "late rate":
         optimizer.param_groups[0]["lr"] = 0.02 / step
     elif loop == "late decay":

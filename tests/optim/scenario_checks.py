@@ -16,24 +16,18 @@ from torch.nn.parallel import DistributedDataParallel
 import simdist
 from simdist.optim import build_optimizer
 from tests.optim.rank_checks import catch_error, save_and_load
-from tests.optim.trainer_checks import BATCH, VOCABULARY, compute_loss, draw_batch, make_data
+from tests.optim.trainer_checks import BATCH, MULOCO, ORTH_DION, RECIPE, VOCABULARY, compute_loss, draw_batch, make_data
 
 STEPS = 6
 #: Within the second round of three steps.
 SAVED_STEP = 4
-INT4 = "int4(bucket=64)"
-TABLES = {"embedding": {"name": "touched_rows", "codec": INT4}, "head": {"name": "error_feedback", "codec": INT4}}
-ORTH_DION = {"name": "orth_dion", "lr": 0.02, "rank_fraction": 0.25, "form": "momentum", "auxiliary": {"lr": 0.005}}
 ADAMW = {"name": "adamw", "lr": 0.01}
 METHODS = {
-    "recipe": {
-        "optimizer": {**ORTH_DION, "factor_codec": INT4},
-        "compression": {"replicas": {"groups": TABLES}},
-        "overlap": {"policy": "dataflow", "buckets": 2},
-    },
+    "recipe": RECIPE,
+    "overlap": {"optimizer": ORTH_DION, "overlap": {"policy": "dataflow", "buckets": 1}},
     "global clipping": {"optimizer": ORTH_DION, "clip_grad_norm": 0.3, "weight_decay_groups": {"1.*": 0.5}},
     "replica clipping": {"optimizer": ADAMW, "clip_grad_norm": 0.3, "clip_grad_scope": "replica"},
-    "muloco": {"optimizer": {"name": "muon", "lr": 0.02}, "schedule": {"name": "muloco", "every": 3}},
+    "muloco": MULOCO,
     "diloco": {
         "optimizer": ORTH_DION,
         "schedule": {"name": "diloco", "every": 3},

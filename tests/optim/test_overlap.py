@@ -57,11 +57,17 @@ def test_a_bucket_has_one_collective_for_each_dependent_message(ranks):
             assert max(counts.values()) == EXCHANGES[method]
 
 
+def test_replicas_issue_their_collectives_in_one_order(ranks):
+    for key, found in ranks[0].items():
+        orders = [[[group for group, _ in step] for step in one["calls"]] for one in (found, ranks[2][key])]
+        assert orders[0] == orders[1], key
+
+
 def test_replicas_send_the_closed_form_although_the_matrices_do_not_divide(ranks):
     numbers = DEPTH * (2 * WIDTH * RANK + WIDTH) + 2 * 32 * WIDTH
     results = {key: found for key, found in ranks[0].items() if key[0] == "orth_dion"}
     for (_, _, (replicas, shards), buckets), found in select(results, ["plain"], [None, 1, BUCKETS]):
-        flags = 4 * (1 + BUCKETS) if buckets == BUCKETS else 0
+        flags = 4 if buckets == BUCKETS else 0
         assert sum_bytes(found["calls"][-1]) == 2 * (replicas - 1) / replicas * (8 * numbers / shards + flags)
 
 

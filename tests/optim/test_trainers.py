@@ -9,12 +9,13 @@ import torch
 import simdist
 from tests.optim import trainer_checks
 from tests.optim.torchrun import run_torchrun
-from tests.optim.trainer_checks import BATCH, SAVED_STEP, STEPS, compute_loss, make_data, make_llama
-from tests.pages.measured_settings import apply_torchrun_snippet
+from tests.optim.trainer_checks import SAVED_STEP, STEPS, make_llama, make_scenario
 
 pytestmark = pytest.mark.slow
 
-DDP_TRAINERS = ["transformers", "accelerate", "lightning"]
+DDP_TRAINERS = dict.fromkeys(["transformers", "accelerate", "lightning"], "recipe") | {
+    "transformers with muloco": "muloco"
+}
 #: What a trainer sends in a step for its own metrics and checkpoints.
 TRAINERS_OWN_BYTES = 100
 
@@ -24,37 +25,36 @@ def train_on_ranks(folder, ranks, module, *names):
     return [torch.load(folder / f"{rank}.pt") for rank in range(ranks)]
 
 
-def run_scenario(folder, make_model, shards):
-    workload = {"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH}
-    job = {"steps": STEPS, "workload": workload, "mesh": {"replicas": 2, "shards": shards}}
-    scenario = apply_torchrun_snippet(simdist.Scenario(**job, optimizer={"name": "sgd", "lr": 0.1}))
-    return simdist.run(scenario, folder / "run", progress=False)
+def run_scenario(folder, method, make_model, shards):
+    return simdist.run(make_scenario(method, make_model, shards), folder / "run", progress=False)
 
 
 def check_trainer(ranks, name, run):
-    ledger = run.ledger.query("axis == 'replicas' and purpose in ['grad_reduce', 'optimizer']")
-    reported = [sum(found[name][0]["steps"][step]["reported"]["replicas"] for found in ranks) for step in range(STEPS)]
-    assert reported == ledger.groupby("step").sent_bytes_total.sum().tolist()
+    ledger = run.ledger.query("axis == 'replicas' and purpose in ['grad_reduce', 'optimizer', 'outer_sync']")
+    reported = [
+        sum(found[name][0]["steps"][step]["reported"].get("replicas", 0) for found in ranks) for step in range(STEPS)
+    ]
+    assert reported == ledger.groupby("step").sent_bytes_total.sum().reindex(range(1, STEPS + 1), fill_value=0).tolist()
     for rank, found in enumerate(ranks):
         whole, resumed = (one["steps"] for one in found[name])
         assert (len(whole), len(resumed)) == (STEPS, STEPS - SAVED_STEP)
         torch.testing.assert_close(resumed[-1]["params"], whole[-1]["params"], rtol=0, atol=0)
         replicas = tuple(range(rank % (len(ranks) // 2), len(ranks), len(ranks) // 2))
         for step in (*whole, *resumed):
-            assert 0 <= step["counted"][replicas] - step["reported"]["replicas"] <= TRAINERS_OWN_BYTES
+            assert 0 <= step["counted"].get(replicas, 0) - step["reported"].get("replicas", 0) <= TRAINERS_OWN_BYTES
 
 
 @pytest.fixture(scope="module")
 def ddp_ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("trainers")
-    return train_on_ranks(folder, 2, "ddp_trainers", *DDP_TRAINERS), run_scenario(folder, make_llama, 1)
+    return train_on_ranks(folder, 2, "ddp_trainers", *DDP_TRAINERS)
 
 
 @pytest.mark.parametrize("name", DDP_TRAINERS)
-def test_trainer_that_wraps_the_model_in_ddp(ddp_ranks, name):
-    ranks, run = ddp_ranks
-    check_trainer(ranks, name, run)
-    losses = torch.tensor([found[name][0]["losses"] for found in ranks]).mean(0)
+def test_trainer_that_wraps_the_model_in_ddp(ddp_ranks, name, tmp_path):
+    run = run_scenario(tmp_path, DDP_TRAINERS[name], make_llama, 1)
+    check_trainer(ddp_ranks, name, run)
+    losses = torch.tensor([found[name][0]["losses"] for found in ddp_ranks]).mean(0)
     assert losses.tolist() == pytest.approx(run.steps.train_loss.tolist(), rel=1e-4)
 
 
@@ -64,4 +64,4 @@ def test_trainer_that_wraps_the_model_in_ddp(ddp_ranks, name):
 def test_torchtitan(tmp_path, shards):
     ranks = train_on_ranks(tmp_path, 2 * shards, "titan_trainer", "torchtitan")
     make_model = import_module("tests.optim.titan_trainer").make_model
-    check_trainer(ranks, "torchtitan", run_scenario(tmp_path, make_model, shards))
+    check_trainer(ranks, "torchtitan", run_scenario(tmp_path, "constant recipe", make_model, shards))

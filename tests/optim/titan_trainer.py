@@ -73,7 +73,7 @@ def make_model():
 
 def train_in_torchtitan(folder, resumes, replicas):
     config = configure_model()
-    config.optimizer = load_snippet("OrthDionContainer").Config()
+    config.optimizer = load_snippet("OrthDionContainer", "constant recipe").Config()
     config.dataloader = Batches.Config()
     config.tokenizer = Tokenizer.Config()
     config.dump_folder = str(folder)

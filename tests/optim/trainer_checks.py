@@ -14,7 +14,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
-from simdist.optim import OrthDion
+import simdist
+from simdist.optim import build_optimizer
+from simdist.optim.optimizer import RuleOptimizerBase
 from simdist.workloads.data.split import TensorBatches
 from tests.pages.blocks import blocks_of
 
@@ -22,14 +24,32 @@ STEPS = 4
 SAVED_STEP = 2
 BATCH = 2
 VOCABULARY = 256
+INT4 = "int4(bucket=64)"
+TABLES = {"embedding": {"name": "touched_rows", "codec": INT4}, "head": {"name": "error_feedback", "codec": INT4}}
+ORTH_DION = {"name": "orth_dion", "lr": 0.02, "rank_fraction": 0.25, "form": "momentum", "auxiliary": {"lr": 0.005}}
+RECIPE = {"optimizer": {**ORTH_DION, "factor_codec": INT4}, "compression": {"replicas": {"groups": TABLES}}}
+#: A round of three steps includes ``SAVED_STEP``.
+MULOCO = {"optimizer": {"name": "muon", "lr": 0.02}, "schedule": {"name": "muloco", "every": 3}}
+METHODS = {
+    "recipe": RECIPE | {"lr_schedule": {"warmup": 3}, "wire": {"grads": "bf16"}},
+    "constant recipe": RECIPE,
+    "muloco": MULOCO | {"lr_schedule": {"warmup": 3}},
+}
 
 
-def load_snippet(name):
-    """Return the guide's function or class of this name."""
+def make_scenario(method, make_model, shards):
+    workload = {"name": "module", "model": make_model, "loss": compute_loss, "dataset": make_data, "batch": BATCH}
+    return simdist.Scenario(steps=STEPS, workload=workload, mesh={"replicas": 2, "shards": shards}, **METHODS[method])
+
+
+def load_snippet(name, method):
+    """Return the guide's function or class of this name, with one of ``METHODS`` in place of its run folder."""
     namespace = {"__name__": __name__}
     for block in blocks_of("docs/compression.md"):
         if any(f"{keyword} {one}(" in block.text for keyword in ("def", "class") for one in ("make_optimizer", name)):
             exec(block.text, namespace)
+    scenario = make_scenario(method, make_llama, 1)
+    namespace["build_optimizer"] = lambda folder, model, settings: build_optimizer(scenario, model)
     return namespace[name]
 
 
@@ -76,7 +96,7 @@ class StepRecorder(TorchDispatchMode):
         return operator(*arguments, **options or {})
 
     def end_step(self, optimizer, *_):
-        if isinstance(optimizer, OrthDion):
+        if isinstance(optimizer, RuleOptimizerBase):
             params = [x for group in optimizer.param_groups for x in group["params"]]
             shards = [(x.to_local() if isinstance(x, DTensor) else x).detach().clone() for x in params]
             self.steps.append({"counted": dict(self._sent), "reported": optimizer.sent_bytes, "params": shards})

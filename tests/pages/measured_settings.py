@@ -8,7 +8,6 @@ import json
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import NamedTuple
-from unittest.mock import patch
 
 import pandas as pd
 
@@ -23,7 +22,6 @@ from tests.pages.blocks import ROOT, blocks_of
 
 FINDINGS = ROOT / "analysis" / "findings"
 GUIDE = "docs/compression.md"
-TORCHRUN = "Run it under torchrun"
 TUNED_MULOCO = "MuLoCo, every 12"
 ONE_BIT_MUON = "Muon, 1-bit EF, 4-bit tables"
 
@@ -97,15 +95,6 @@ def apply_recipe_snippet(measured):
     return override(keep_job(measured), sections)
 
 
-def apply_torchrun_snippet(measured):
-    def translate_arguments(params, *, replicas, wire=None, compression=None, **settings):
-        assert replicas is params
-        return {"optimizer": {"name": "orth_dion", **settings}, "wire": wire or {}, "compression.replicas": compression}
-
-    with patch("simdist.optim.OrthDion", translate_arguments):
-        return override(keep_job(measured), run_snippet(TORCHRUN)["make_optimizer"](object()))
-
-
 def apply_ranked_candidate(label, measured):
     job = keep_job(measured)
     (candidate,) = (one for one in list_candidates(job) if one.label == label)
@@ -153,13 +142,6 @@ RANK_MISMATCH = {
 }
 CLAIMS = [
     Claim(f"{GUIDE}#", "best recipe", build_best_recipe, apply_recipe_snippet, ONE_SHARD),
-    Claim(
-        f"{GUIDE}#{TORCHRUN}",
-        "best recipe",
-        build_best_recipe,
-        apply_torchrun_snippet,
-        ONE_SHARD | {"lr_schedule": "the script adds its own scheduler"},
-    ),
     Claim(
         "simdist/planner/candidates.py",
         "best recipe",
