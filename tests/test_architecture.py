@@ -74,7 +74,6 @@ PACKAGES = {
     "timing": "program codecs communication network files",
     # Execution
     "engines": "program codecs exchange communication timing files machine",
-    "optim": "program codecs aggregation optimizers workloads parallelism engines",
     "ray": "program engines files machine",
     # Output
     "results": "program communication network timing files machine",
@@ -82,6 +81,8 @@ PACKAGES = {
     # Settings
     "scenario": "program codecs aggregation optimizers workloads parallelism schedules communication network timing "
     "engines results files machine",
+    # Training scripts
+    "optim": "program codecs aggregation optimizers workloads parallelism schedules engines results scenario files",
     # Settings from measurements
     "calibration": "communication network timing scenario results files",
     # Runs
@@ -156,6 +157,7 @@ LIBRARY_MEMBERS = [
     "_devices",
     "_end_coalescing",
     "_fields",
+    "_get_backend",
     "_indices",
     "_make",
     "_ops",

@@ -145,7 +145,7 @@ INTERNAL_MEMBERS = {
     "Reduction": "get_compressor",
     "ReductionContext": "full_shape placement",
     "Registry": "declare_lazily has_name find_name",
-    "Rule": "tensor_form",
+    "Rule": "tensor_form steps_in_place begin_in_place",
     "RunEstimate": "recorded_steps",
     "Scenario": "effective_accumulate_sync",
     "Task": "expert_split label_counter",

@@ -49,7 +49,7 @@ class _StartedBucket(NamedTuple):
     program: StepProgram
     ordered: OrderedRun
     params: list[Tensor]
-    checksums: Tensor | None
+    checksums: Tensor
 
 
 class BackwardOverlap:
@@ -152,7 +152,7 @@ class BackwardOverlap:
         is_same = self._is_expected(grads) and {*stacks} == {stack for own in self._stacks for stack in own}
         if not (is_same and all(update.is_current(source._read_settings(update.stack)) for update in updates)):
             return torch.ones(1, dtype=torch.int32, device=self._device)
-        changed = [(one.checksums != _summarize(one.program, grads, one.params)).any() for one in self._started]
+        changed = [_summarize(one.program, grads, one.params).ne(one.checksums).any() for one in self._started]
         return torch.stack(changed).any().to(torch.int32).reshape(1)
 
     def _record_repeat(self) -> None:
@@ -195,7 +195,8 @@ class BackwardOverlap:
         assert source is not None
         index = len(self._started)
         program = source._prepare_step(self._stacks[index], grads, self._encoding, is_early=True)
-        checksums = _summarize(program, grads, grads) if index < len(self._stacks) - 1 else None
+        is_last = index == len(self._stacks) - 1  # it starts in step(), after which nothing changes
+        checksums = torch.empty(0) if is_last else _summarize(program, grads, grads)
         ordered = OrderedRun(program.start_exchanges(grads, self._own_groups[index]), self._device, index)
         self._started.append(_StartedBucket(program, ordered, [*grads], checksums))
         ordered.start(exchanges)

@@ -21,8 +21,11 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
         _align_group_counts(groups, device)
     for group, number in missing.items():
         ranks = dist.get_process_group_ranks(group)
-        options = {"timeout": group._get_backend(device).options._timeout, "backend": dist.get_backend(group)}
-        _COPIES[group] += [dist.new_group(ranks, use_local_synchronization=True, **options) for _ in range(number)]
+        timeout = group._get_backend(device).options._timeout
+        backend = dist.get_backend(group)
+        _COPIES[group] += [
+            dist.new_group(ranks, timeout, backend, use_local_synchronization=True) for _ in range(number)
+        ]
     return [
         AxisGroups({axis: _COPIES[group][index] for axis, group in groups.items()}, groups.sent)
         for index in range(count)

@@ -114,7 +114,7 @@ class ParamStack:
     def write_shard(self, name: str, shard: Tensor) -> None:
         """Overwrite a parameter with its padded shard, unless that is a view of it."""
         local = to_local(self.params[name])
-        if not torch._C._is_alias_of(shard, local):
+        if shard.data_ptr() != local.data_ptr():
             local.copy_(shard.flatten()[: local.numel()].view(local.shape))
 
 

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import FSDPModule
@@ -22,10 +23,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from simdist.errors import InputError
-from simdist.launcher.torch_versions import SUPPORTED_TORCH
 from simdist.optim.param_stack import to_local
 from simdist.optim.wrapper_search import end_searches
 
+#: The minor versions of torch with which ``tests/optim`` has passed.
+_TESTED_TORCH = ("2.13",)
 #: A DDP module, or one of FSDP2's groups of parameters that are gathered and reduced together.
 Wrapper: TypeAlias = Any
 
@@ -37,6 +39,10 @@ class _Reduction:
     replicas: dist.ProcessGroup
     hybrid: HSDPMeshInfo | None = None
     is_suspended: bool = False
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        # A copy of DDP keeps the states of its hooks, but not the hooks, and a process group cannot be pickled.
+        return type(None), ()
 
 
 _REDUCTIONS: WeakKeyDictionary[Wrapper, _Reduction] = WeakKeyDictionary()
@@ -70,7 +76,7 @@ def suspend_reduction(wrapper: Wrapper) -> bool:
 
 
 # DDP compares the annotations with classes, so they must not be strings.
-def _reduce_bucket(state: _Reduction, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+def _reduce_bucket(state: _Reduction, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     return noop_hook(None, bucket) if state.is_suspended else allreduce_hook(state.replicas, bucket)
 
 
@@ -95,10 +101,10 @@ def _set_suspended(wrapper: Wrapper, is_suspended: bool) -> None:
 
 
 def _check_torch_version() -> None:
-    if ".".join(torch.__version__.split(".")[:2]) not in SUPPORTED_TORCH:
+    if ".".join(torch.__version__.split(".")[:2]) not in _TESTED_TORCH:
         warnings.warn(
-            f"replicas: under HSDP, the optimizer replaces a private part of FSDP2, which is known for torch "
-            f"{SUPPORTED_TORCH[0]} to {SUPPORTED_TORCH[-1]}, not {torch.__version__}. To avoid that, shard over "
+            f"replicas: under HSDP, the optimizer replaces a private part of FSDP2, and is tested with torch "
+            f"{', '.join(_TESTED_TORCH)}, not {torch.__version__}. To avoid that, shard over "
             "mesh['shard'] and pass replicas=mesh['replicate']",
             stacklevel=1,
         )

@@ -123,7 +123,7 @@ def _create_optimizer(scenario: Scenario, job: Job, model: nn.Module, options: d
     schedule = scenario.schedule
     # A tensor in the run's own dtype is sent in the model's.
     codecs = {kind: codec for kind, codec in scenario.codecs.items() if codec != native(scenario.dtype)}
-    wire = {kind: codecs[kind] for kind in ("factors", "statistics") if kind in codecs}
+    wire: dict[str, str] = {kind: codecs[kind] for kind in ("factors", "statistics") if kind in codecs}
     gradient_codec = codecs.get("outer") if "outer" in scenario.codecs else codecs.get("grads")
     between_replicas = wire | ({"grads": gradient_codec} if gradient_codec else {})
     options = options | {"one_hop": scenario.mesh.one_hop}

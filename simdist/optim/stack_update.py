@@ -33,7 +33,7 @@ class StackUpdate:
         self._is_early = is_early
         self._used = {name: param in used for name, param in stack.params.items()}
         self._dtype = next(iter(stack.params.values())).dtype
-        self.is_in_place = all(self._used.values()) and settings.rule._steps_in_place(stack.state, self._dtype)
+        self.is_in_place = all(self._used.values()) and settings.rule.steps_in_place(stack.state, self._dtype)
         a = stack.assignment
         self._assignment = replace(a, rule=settings.rule, stack=replace(a.stack, decay=settings.decay))
         self._state = stack.state if is_early else None
@@ -55,7 +55,7 @@ class StackUpdate:
             if not self._is_early:
                 stack.detach_state()
             batches = [self._to_entries(self._read_gradient(grads, param)) for param in stack.params.values()]
-            self._pending = await a.rule._begin_step(a.stack, batches, stack.state, worker, self._is_early)
+            self._pending = await a.rule.begin_in_place(a.stack, batches, stack.state, worker, self._is_early)
         else:
             before = stack.stack_params(), stack.state
             grad = a.joined({name: self._read_gradient(grads, param) for name, param in stack.params.items()})

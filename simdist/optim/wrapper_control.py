@@ -38,7 +38,7 @@ class WrapperControl:
     ) -> None:
         self._groups = groups
         self._params = params
-        self._modules = [weakref.ref(one) for one in (module, replicas) if one is not None]
+        self._given_modules = [weakref.ref(one) for one in (module, replicas) if one is not None]
         self._model = weakref.ref(replicas) if replicas is not None and dist.is_initialized() else None
         self._hybrid: weakref.WeakKeyDictionary[Wrapper, None] = weakref.WeakKeyDictionary()
         self._adopted: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
@@ -101,4 +101,4 @@ class WrapperControl:
         return has_averaged
 
     def _list_modules(self) -> list[nn.Module]:
-        return [module for reference in self._modules if (module := reference()) is not None]
+        return [module for reference in self._given_modules if (module := reference()) is not None]

@@ -25,7 +25,10 @@ def is_called_from(module: str) -> bool:
 def find_calling_scaler() -> GradScaler | None:
     """Return the ``GradScaler`` on the call stack, which passes its optimizer only copies of its flags."""
     frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return next((one.f_locals["self"] for one in frames if one.f_code is GradScaler.step.__code__), None)
+    owners = (
+        frame.f_locals.get("self") for frame in frames if frame.f_globals.get("__name__") == GradScaler.__module__
+    )
+    return next((owner for owner in owners if isinstance(owner, GradScaler)), None)
 
 
 def accepts_flat_params(rule: Rule) -> bool:

@@ -94,10 +94,10 @@ class AdamWBase(Rule):
         self._overwrite(stack, tensors, corrections, lr)
         return AdamWState(state.mean, state.square, step)
 
-    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+    def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
         return type(self).update is AdamWBase.update and state.mean.dtype == state.square.dtype == dtype
 
-    async def _begin_step(
+    async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
     ) -> _PendingMoments:
         return _PendingMoments(self, stack, grads, self._compute_corrections(state.step + 1, state.mean.dtype))

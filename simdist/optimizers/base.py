@@ -240,11 +240,11 @@ class Rule(Settings, ABC):
         """
         return None
 
-    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
-        """Return whether :meth:`_begin_step` can replace :meth:`update` for parameters of ``dtype``."""
+    def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+        """Return whether :meth:`begin_in_place` can replace :meth:`update` for parameters of ``dtype``."""
         return False
 
-    async def _begin_step(
+    async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
     ) -> PendingStep:
         """Do the part of :meth:`update` that communicates, without stacking the parameters or their gradients.

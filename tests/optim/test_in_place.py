@@ -9,7 +9,6 @@ import torch
 from simdist import optimizers as rules
 from simdist.optim import OrthDion, RuleOptimizer
 from tests.optim.cases import SETTINGS, Net, compute_loss, train
-from tests.optim.rank_checks import save_and_load
 
 OPTIONS = [
     {"weight_decay": 0.1},
@@ -54,18 +53,6 @@ def test_a_step_overwrites_its_state_but_neither_gradients_nor_a_state_dict():
         addresses.append([x.data_ptr() for x in entries])
     torch.testing.assert_close((saved, grads), expected, rtol=0, atol=0)
     assert addresses[0] == addresses[1]
-
-
-@pytest.mark.filterwarnings("ignore:lr")
-def test_bfloat16_weights_resume_exactly():
-    model = Net().bfloat16()
-    optimizer = OrthDion(model, **SETTINGS)
-    train(model, optimizer, [0], range(2))
-    other = copy.deepcopy(model)
-    resumed = OrthDion(other, **SETTINGS)
-    resumed.load_state_dict(save_and_load(optimizer.state_dict()))
-    expected = train(model, optimizer, [0], range(2, 5))
-    torch.testing.assert_close(train(other, resumed, [0], range(2, 5)), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

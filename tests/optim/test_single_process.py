@@ -88,6 +88,7 @@ def test_closure_runs_with_gradients_and_group_settings_apply():
     assert torch.linalg.svdvals(weight.detach() - before).tolist() == pytest.approx([0.25] * 3 + [0] * 6)
 
 
+@pytest.mark.filterwarnings("ignore:lr")  # bfloat16 rounds these updates away
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_resume_is_exact_and_keeps_the_dtypes_of_the_state(dtype):
     model = Net().to(dtype)

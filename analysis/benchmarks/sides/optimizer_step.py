@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -51,8 +52,7 @@ class Block(nn.Module):
 
 def build_dion(model: nn.Sequential) -> torch.optim.Optimizer:
     """Return microsoft/dion's optimizer, with AdamW for the same parameters as ours."""
-    import dion
-
+    dion = import_module("dion")  # not a dependency
     matrices = {param for param in model[1:-1].parameters() if param.ndim == 2}
     groups = [
         {"params": [param for param in model.parameters() if param in matrices]},

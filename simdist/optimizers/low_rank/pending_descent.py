@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from simdist.optimizers.base import Stack
+from simdist.optimizers.base import Rule, Stack
 from simdist.optimizers.low_rank.right_factor import FactorResult
-
-if TYPE_CHECKING:
-    from simdist.optimizers.low_rank.power_iteration import LowRankOptimizer
+from simdist.optimizers.low_rank.variant import LowRankVariant
 
 
 class PendingDescent(NamedTuple):
     """The factors of a step, in the orientation of ``stack``.
 
     Attributes:
+        scale: the factor on the learning rate.
         accumulated: M, ``[matrices, rows, n]``, which becomes the new residual.
         u: U, ``[matrices, n, r]``.
         cleared: the W whose product with U leaves the residual, ``[matrices, rows, r]``.
     """
 
-    rule: LowRankOptimizer
+    rule: Rule
+    variant: LowRankVariant
+    scale: float
     stack: Stack
     accumulated: Tensor
     u: Tensor
@@ -33,11 +34,10 @@ class PendingDescent(NamedTuple):
     def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
         left = self.u[entries] if self.stack.turned else self.factor.update[entries]
         right = self.factor.update[entries] if self.stack.turned else self.u[entries]
-        size = lr * float(self.rule.update_size(self.stack, state))
-        torch.baddbmm(self.rule.decayed(self.stack, x, lr), left, right.mT, alpha=-size, out=x)
+        torch.baddbmm(self.rule.decayed(self.stack, x, lr), left, right.mT, alpha=-lr * self.scale, out=x)
 
     def finish(self, state: Any) -> Any:
-        variant = self.rule.plan()
+        variant = self.variant
         residual = self.accumulated.baddbmm_(self.cleared, self.u.mT, beta=variant.keep, alpha=-variant.clear)
         basis = self.factor.basis.to(state.basis.dtype)
         return state._replace(buffer=residual.to(state.buffer.dtype), basis=basis, step=state.step + 1)

@@ -323,10 +323,10 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             return None
         return (await self._step(stack, x, grad, state, lr, worker, in_place=True))[1]
 
-    def _steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
+    def steps_in_place(self, state: Any, dtype: torch.dtype) -> bool:
         return not (self._has_step_hooks() or self.average_buffers_every)
 
-    async def _begin_step(
+    async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
     ) -> PendingDescent:
         stack = self.orient(stack)
@@ -336,7 +336,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             residual.add_(grad.mT if stack.turned else grad)
         state = state._replace(basis=state.basis.to(dtype))
         u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
-        return PendingDescent(self, stack, accumulated, u, self._select_cleared(accumulated, u, w, sent), factor)
+        cleared = self._select_cleared(accumulated, u, w, sent)
+        scale = float(self.update_size(stack, state))
+        return PendingDescent(self, self.plan(), scale, stack, accumulated, u, cleared, factor)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
         """Return the W whose product with U leaves the residual."""
