@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import Any, SupportsIndex, TypeAlias
+from typing import Any, ClassVar, SupportsIndex, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -18,23 +18,28 @@ from torch.utils._pytree import tree_map_only
 from simdist.aggregation import Aggregation
 from simdist.codecs import Codec
 from simdist.errors import InputError
-from simdist.optim.averaging_check import compare_with_neighbor, compute_checksum
 from simdist.optim.backward_overlap import BackwardOverlap
-from simdist.optim.checkpoint_loading import match_groups, select_entries
+from simdist.optim.checkpoint_loading import Groups, match_groups, select_entries
 from simdist.optim.collectives import AxisGroups, run_program
 from simdist.optim.encoding import Encoding, Target, read_step
+from simdist.optim.gradient_norms import Clipping, compute_norm
 from simdist.optim.group_builder import GroupBuilder
 from simdist.optim.group_settings import make_rule
 from simdist.optim.param_stack import ParamStack, UpdateSettings, to_local
 from simdist.optim.param_state import average_state, export_state
 from simdist.optim.process_groups import ProcessGroups, Replicas
 from simdist.optim.rank_state import Entries, ExportedTensors, Origin, gather_entries, select_rank_keys, split_origin
-from simdist.optim.reduction_takeover import disable_fsdp_reduction
+from simdist.optim.reduction_takeover import register_averaging_optimizer
+from simdist.optim.replica_checks import check_gradients_differ, check_weights_agree, compute_checksum, is_check_due
 from simdist.optim.role_check import cancel_role_check, schedule_role_check
 from simdist.optim.roles import name_parameters
+from simdist.optim.rounding_check import check_updates_survive
 from simdist.optim.stack_cache import StackCache
+from simdist.optim.stack_update import StackUpdate
 from simdist.optim.step_program import StepProgram
-from simdist.optim.wrappers import check_not_replaced, is_called_from
+from simdist.optim.wrapper_control import WrapperControl
+from simdist.optim.wrapper_search import end_searches, start_search
+from simdist.optim.wrappers import check_not_replaced, find_calling_scaler, is_called_from
 from simdist.optimizers import Rule, orth_dion
 from simdist.program import together
 from simdist.program.transfer_labels import ExchangeOptions
@@ -51,7 +56,12 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     _consolidated: Entries | None = None
     _exported: ExportedTensors | None = None
     _has_compared_gradients = False
+    _steps = 0
+    _clipping: Clipping | None = None
     _sent_bytes: Mapping[str, int] = {}
+    #: Whether each replica steps on its own, and whether the parameters belong to a model that DDP may wrap.
+    _is_local: ClassVar[bool] = False
+    _may_be_wrapped: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -79,6 +89,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         if not (buckets is None or (type(buckets) is int and buckets > 0)):
             raise InputError(f"buckets: got {buckets!r}; expected a positive integer, or None")
         self._process_groups = ProcessGroups(replicas, ExchangeOptions(one_hop=bool(one_hop)))
+        self._process_groups.is_local = self._is_local
+        self._rounded_roles: set[str] = set()
         for key, value in {"buckets": buckets, "one_hop": one_hop}.items():
             if value:
                 self._process_groups.require_replicas(key)
@@ -101,11 +113,14 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         super().__init__(name_parameters(params) if isinstance(params, nn.Module) else params, defaults)
         self._is_constructed = True
         self._builder.check_arguments(rule)
-        modules = [x for x in (params, replicas) if isinstance(x, nn.Module)]
-        hybrid = self._process_groups.accept_hybrid_groups(modules, self._builder.names)
+        model = replicas if isinstance(replicas, nn.Module) else None
+        self._wrappers = WrapperControl(self._process_groups, self._builder.names, module, model)
+        self._wrappers.locate()
+        self._wrappers.check_parameters()
         self._refresh()
-        disable_fsdp_reduction(hybrid)
-        self._process_groups.disable_ddp_reduction(self._builder.names)
+        self._take_over()
+        if self._process_groups.replicas.size > 1 and self._may_be_wrapped and not self._wrappers.has_wrapper:
+            start_search(self._builder.names, self._inspect_module)
         self._create_overlap()
         if module is not None:
             schedule_role_check(module, self._builder.list_estimates())
@@ -117,6 +132,21 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         They are counted for ring collectives, like the ledger's ``sent_bytes_per_worker``, and without FSDP's own.
         """
         return dict(self._sent_bytes)
+
+    def _take_over(self) -> bool:
+        """Suspend the wrappers' all-reduce, and return whether it has run in the last backward pass."""
+        if "replicas" in self._process_groups.by_axis:
+            register_averaging_optimizer(self)
+        return self._wrappers.take_over()
+
+    def _inspect_module(self, module: nn.Module) -> bool:
+        self._follow_edits()
+        return self._wrappers.inspect(module)
+
+    def _follow_edits(self) -> None:
+        self._builder.follow_edits(self.rule, self.param_groups)
+        if self._builder.needs_ddp_check:
+            self._wrappers.locate()
 
     def _create_overlap(self) -> None:
         """Let buckets start during the backward pass, if there are several and nothing needs all gradients at once."""
@@ -150,7 +180,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
 
     def _refresh(self, *, collective: bool = False) -> None:
         """Apply the script's edits of ``param_groups``, ``state`` and the parameters."""
-        self._builder.follow_edits(self.rule, self.param_groups)
+        self._follow_edits()
         self._cache.refresh(self.rule, self.param_groups, self.state, collective)
 
     def _list_targets(self, stacks: Sequence[ParamStack] | None = None) -> list[Target]:
@@ -161,16 +191,29 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
     def _step_supports_amp_scaling(self) -> bool:
         """Whether ``GradScaler`` leaves skipping to :meth:`step`, because only some replicas may overflow."""
         # Lightning also reads this flag, and would reject gradient clipping.
-        return self._process_groups.replicas.size > 1 and is_called_from("torch.amp.grad_scaler")
+        return self._process_groups.replicas.size > 1 and find_calling_scaler() is not None
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Update the parameters that have a gradient, and return the result of ``closure``. All ranks must call it."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
+        self._take_step()
+        return loss
+
+    def _take_step(self) -> None:
+        if self._overlap is not None:
+            self._overlap.catch_up()
         self._refresh(collective=True)
-        names, groups = self._builder.names, self._process_groups
-        self._builder.check_before_step(self.rule, self.param_groups, groups)
+        names = self._builder.names
+        groups = self._process_groups
+        self._builder.check_before_step(self.rule, self.param_groups)
+        end_searches(names.keys())
+        if self._builder.needs_ddp_check:
+            self._wrappers.check_parameters()
+            self._builder.needs_ddp_check = False
+        # A wrapper that came after the first step, or that another optimizer has used, has averaged once more.
+        are_averaged = self._take_over()
         groups.check_late_start()
         fixed = {"seed": self._seed, "factor_dtype": self._factor_dtype, "wire": None, "compression": None}
         fixed |= {"buckets": self._cache.buckets}
@@ -178,52 +221,87 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
         is_finite = not isinstance(found_inf, Tensor) or unscale_gradients(names, groups, found_inf, scale)
         grads = collect_gradients(self._cache.stacks, groups, self._find_unused) if is_finite else {}
+        if not is_finite and (scaler := find_calling_scaler()) is not None:
+            for flag in scaler._found_inf_per_device(self).values():
+                flag.fill_(1)  # so that all replicas keep the same scale
         if is_finite and self._encoding is not None and not read_step(self.state):  # groups can be added until now
             self._encoding.check_groups(self._list_targets())
         if self._module is not None and (module := self._module()) is not None:
             cancel_role_check(module)
             if is_finite and not grads:
                 check_not_replaced(module, names)
-        active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
-        stacks = [views.stack for views in active]
-        programs = [] if self._overlap is None else self._overlap.finish(stacks, grads)
-        if is_finite:
-            self._commit(programs or [self._run_step(stacks, grads)])
-        for views in self._cache.views:
-            views.publish(self.state, stepped=views in active)
+        self._update(grads, is_finite, are_averaged)
         self._consolidated = None
         self._sent_bytes = groups.collect_sent_bytes()
+
+    def _update(self, grads: Mapping[Tensor, Tensor], is_finite: bool, are_averaged: bool) -> None:
+        """Update the parameters that have a padded gradient shard in ``grads``."""
+        active = [views for views in self._cache.views if any(param in grads for param in views.stack.params.values())]
+        stacks = [views.stack for views in active]
+        with self._check_step(grads, are_averaged):
+            if self._overlap is not None and self._overlap.finish(stacks, grads):
+                self._commit(self._overlap.encoding)
+            elif is_finite:
+                self._run_step(stacks, grads)
+        for views in self._cache.views:
+            views.publish(self.state, stepped=views in active)
         if self._overlap is not None:
             self._overlap.expect(stacks, grads, self._begin_encoding())
-        return loss
+
+    @torch.no_grad()
+    def compute_grad_norm(self) -> Tensor:
+        """Return the mean of the replicas' gradient norms, which is equal on all ranks. All ranks must call it.
+
+        With ``replicas``, each has its own gradient, so use this to decide whether to skip a step. It is not finite if
+        any gradient is not, and sends one number between the replicas.
+        """
+        if self._overlap is not None:
+            self._overlap.catch_up()
+        self._refresh(collective=True)
+        groups = self._process_groups
+        stacks = self._cache.stacks
+        grads = {x: stack.to_shard(x.grad) for stack in stacks for x in stack.params.values() if x.grad is not None}
+        norm = run_program(compute_norm(stacks, grads, of_mean=False), groups.by_axis)
+        mean: Tensor = run_program(groups.replicas.mean(norm.reshape(1)), groups.by_axis)
+        return mean[0]
 
     def _begin_encoding(self) -> Encoding | None:
         return None if self._encoding is None else self._encoding.begin_step(self.state)
 
-    def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> StepProgram:
-        program = self._prepare_step(stacks, self._begin_encoding())
-        run = program.run_in_turn if self._cache.buckets is None else program.run_in_exchanges
-        groups = self._process_groups.by_axis
-        with ExitStack() as checks:
-            is_due = self._process_groups.replicas.size > 1 and not self._has_compared_gradients
-            is_due = is_due and not getattr(groups["replicas"], "has_placeholders", False)
-            if is_due and (checksum := compute_checksum(grads.values())) > 0:
-                self._has_compared_gradients = True
-                checks.enter_context(compare_with_neighbor(checksum, groups["replicas"]))
-            run(grads, groups)
-        return program
+    def _run_step(self, stacks: Sequence[ParamStack], grads: Mapping[Tensor, Tensor]) -> None:
+        program = self._prepare_step(stacks, grads, self._begin_encoding(), is_early=False)
+        if self._cache.buckets is None:
+            program.run_in_turn(grads, self._process_groups.by_axis, self._clipping)
+        else:
+            program.start_exchanges(grads, self._process_groups.by_axis).finish()
+        self._commit(program.encoding)
 
-    def _commit(self, programs: Sequence[StepProgram]) -> None:
-        for program in programs:
-            for update in program.updates:
-                update.commit()
-        # The programs of one step share their encoding.
-        if (encoding := programs[0].encoding) is not None:
+    @contextmanager
+    def _check_step(self, grads: Mapping[Tensor, Tensor], are_averaged: bool) -> Iterator[None]:
+        """Warn if the replicas have equal gradients at first, or in a few steps other weights or lost updates."""
+        self._steps += bool(grads)
+        is_due = bool(grads) and is_check_due(self._steps) and not self._process_groups.has_placeholders
+        with ExitStack() as checks:
+            if is_due:
+                checks.enter_context(check_updates_survive(self.param_groups, self._rounded_roles))
+            if is_due and self._process_groups.averaged.size > 1:
+                replicas = self._process_groups.by_axis["replicas"]
+                checks.enter_context(check_weights_agree(compute_checksum(grads.keys()), replicas, self._steps))
+                if not (self._has_compared_gradients or (are_averaged and self._steps == 1)):
+                    checksum = compute_checksum(grads.values())
+                    self._has_compared_gradients = checksum != 0
+                    checks.enter_context(check_gradients_differ(checksum, replicas))
+            yield
+
+    def _commit(self, encoding: Encoding | None) -> None:
+        if encoding is not None:
             encoding.commit([param for stack in self._cache.stacks for param in stack.params.values()])
 
-    def _prepare_step(self, stacks: Sequence[ParamStack], encoding: Encoding | None) -> StepProgram:
-        updates = [stack.prepare_update(self._read_settings(stack)) for stack in stacks]
-        replicas = self._process_groups.replicas
+    def _prepare_step(
+        self, stacks: Sequence[ParamStack], used: Collection[Tensor], encoding: Encoding | None, is_early: bool
+    ) -> StepProgram:
+        updates = [StackUpdate(stack, self._read_settings(stack), used, is_early) for stack in stacks]
+        replicas = self._process_groups.averaged
         return StepProgram(self._list_targets(stacks), updates, replicas, encoding, self._factor_dtype)
 
     def _can_step(self, stacks: Collection[ParamStack]) -> bool:
@@ -261,24 +339,27 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         for views in self._cache.views:
             state.update({param: views.strip_fields(state[param]) for param in views.stack.params.values()})
         keys = ("rule", "_process_groups", "_seed", "_factor_dtype", "_find_unused", "_builder", "_cache", "_encoding")
-        own = {key: getattr(self, key) for key in keys}
+        own = {key: getattr(self, key) for key in (*keys, "_clipping")}
         return {**super().__getstate__(), **own, "state": state, "_module": None, "_is_constructed": True}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
         # Scripts also call this method to replace only ``state``.
         if "_cache" in state:
+            self._rounded_roles = set()
             for views in self._cache.views:
                 views.publish(self.state)
             # A copy of DDP has no hook, and is still incomplete here if its module refers to this optimizer.
             self._builder.needs_ddp_check = True
+            self._wrappers = WrapperControl(self._process_groups, self._builder.names, None, None)
             if hasattr(self._process_groups.ddp, "reducer"):
-                self._process_groups.disable_ddp_reduction(self._builder.names)
+                self._take_over()
             self._create_overlap()
 
     def __copy__(self) -> RuleOptimizerBase:
         copy = object.__new__(type(self))
         copy.__setstate__({**self.__getstate__(), "state": self.state})
+        copy._wrappers = self._wrappers
         return copy
 
     def state_dict(self) -> dict[str, Any]:
@@ -328,6 +409,8 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             return self._pack_state(entries, is_complete=True)
 
     def _export_entries(self, means: Sequence[Mapping[str, Tensor]]) -> Entries:
+        for stack in self._cache.stacks:
+            stack.is_exported = True
         entries = {
             param: entry | views.strip_fields(self.state[param])
             for views, mean in zip(self._cache.views, means, strict=True)
@@ -362,22 +445,24 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
         state_dict = dict(state_dict)
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             state_dict = pre_hook(self, state_dict) or state_dict
-        self._builder.follow_edits(self.rule, self.param_groups)
+        self._follow_edits()
         saved_groups, origin = split_origin(state_dict["param_groups"])
         groups = match_groups(self.rule, self.param_groups, saved_groups)
         keys = chain.from_iterable(group["params"] for group in saved_groups)
         params = chain.from_iterable(group["params"] for group in groups)
         entries = state_dict["state"]
         saved = {param: entries[key] for key, param in zip(keys, params, strict=True) if key in entries}
-
-        def select(targets: Sequence[Target]) -> Entries:
-            return select_entries(targets, self._encoding, saved, origin, self._exported)
-
-        self._cache.load(self.rule, groups, saved, select, self.state)
+        self._load_entries(groups, saved, origin)
         self.param_groups[:] = groups
         self._consolidated = None
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
+
+    def _load_entries(self, groups: Groups, saved: Entries, origin: Origin | None) -> None:
+        def select(targets: Sequence[Target]) -> Entries:
+            return select_entries(targets, self._encoding, saved, origin, self._exported)
+
+        self._cache.load(self.rule, groups, saved, select, self.state)
 
 
 class RuleOptimizer(RuleOptimizerBase):
@@ -394,12 +479,12 @@ class OrthDion(RuleOptimizerBase):
 
     It runs the same code as the scenario optimizer ``orth_dion``. Create it after ``fully_shard``, and before or after
     DDP. With ``replicas``, ``grad`` holds each replica's own gradient, so clipping acts on that, and all replicas must
-    take or skip a step together, as they do under ``GradScaler``.
+    take or skip a step together, as they do under ``GradScaler`` or by :meth:`compute_grad_norm`.
 
     Edits of ``param_groups`` and ``state`` apply from the next step, and all ranks must make them. A new ``rank`` keeps
     the residual and restarts the basis. A group's ``momentum``, which cyclic schedulers set, is its rule's ``mu`` or
-    first beta. Orth-Dion's matrices have neither, so it does not affect them. Each step replaces the tensors in
-    ``state``.
+    first beta. Orth-Dion's matrices have neither, so it does not affect them. A step may overwrite the tensors in
+    ``state``, but not those of an earlier ``state_dict()``.
 
     Examples:
         >>> model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 8), nn.Linear(8, 16))
@@ -428,8 +513,8 @@ class OrthDion(RuleOptimizerBase):
         compression: What a scenario sets as ``compression.replicas``: a compressor, or ``{"groups": {...}}``. It runs
             in ``step()``, after any clipping. Its state is in ``state``.
         buckets: Runs the schedule of ``overlap.policy: dataflow`` with so many buckets: messages that do not depend on
-            each other are sent together, and with more than one bucket, during the backward pass. That takes a copy of
-            the gradients, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
+            each other are sent together, and with more than one bucket, during the backward pass. That takes a second
+            residual, and process groups for each bucket. None sends gradients and then factors, in ``step()``.
         one_hop: What a scenario sets as ``mesh.one_hop``: two replicas average by exchanging their payloads.
         settings: The settings of :class:`simdist.optimizers.OrthDion`: ``lr``, either ``rank`` or ``rank_fraction``,
             and optionally ``form``, ``factor_codec``, ``weight_decay``, ``auxiliary`` and others.
@@ -439,7 +524,8 @@ class OrthDion(RuleOptimizerBase):
 
     Warns:
         UserWarning: Once each, if no role was given and no hidden matrix was found, if the forward pass contradicts the
-            estimated roles, if ``replicas`` have equal gradients, or if a setting such as ``amsgrad`` has no effect.
+            estimated roles, if ``replicas`` have equal gradients, if rounding undoes the updates of 16-bit weights, or
+            if a setting such as ``amsgrad`` has no effect. Now and then, if the weights of ``replicas`` differ.
     """
 
     def __init__(
@@ -504,7 +590,7 @@ def collect_gradients(stacks: Sequence[ParamStack], groups: ProcessGroups, find_
     """
     entries = [(stack, name, param) for stack in stacks for name, param in stack.params.items()]
     used = [param.grad is not None for _, _, param in entries]
-    replicas = groups.replicas
+    replicas = groups.averaged
     if replicas.size > 1 and find_unused and entries:
         flags = torch.tensor(used, dtype=torch.int32, device=entries[0][2].device)
         used = run_program(replicas.sum(flags), groups.by_axis).bool().tolist()

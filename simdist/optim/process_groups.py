@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from contextlib import suppress
 from copy import deepcopy
-from functools import partial
 from typing import Any, TypeAlias
 
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -19,14 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from simdist.engines.inline import InlineOps
 from simdist.errors import InputError
-from simdist.optim.collectives import AxisGroups, run_program
+from simdist.optim.collectives import AxisGroups
 from simdist.optim.param_stack import find_split_dims
-from simdist.optim.reduction_takeover import (
-    disable_ddp_reduction,
-    find_fsdp_replicas,
-    require_parameters,
-    watch_ddp_modules,
-)
+from simdist.optim.reduction_takeover import find_fsdp_replicas
 from simdist.program import Axis, Worker
 from simdist.program.mesh import Mesh
 from simdist.program.transfer_labels import DEFAULT_OPTIONS, ExchangeOptions, Label
@@ -40,12 +31,16 @@ class ProcessGroups:
     Attributes:
         ddp: The DDP module whose gradient all-reduce the optimizer replaces, if any.
         replicas: The axis over which the optimizer synchronizes. Its size is one if gradients arrive averaged.
+        is_local: Whether the replicas keep their own gradients, and are synchronized by something else.
         by_axis: The process group of each axis, by name.
+        hybrid_params: The parameters on an HSDP mesh, whose all-reduce the optimizer replaces.
     """
 
     #: Class attributes, because earlier pickles lack them.
     _options = DEFAULT_OPTIONS
-    _hybrid_params: frozenset[Tensor] = frozenset()
+    hybrid_params: frozenset[Tensor] = frozenset()
+    _required_key: str | None = None
+    is_local = False
     _waiting_key: str | None = None
 
     def __init__(self, replicas: Replicas, options: ExchangeOptions = DEFAULT_OPTIONS) -> None:
@@ -54,7 +49,7 @@ class ProcessGroups:
         group: object = replicas
         if isinstance(replicas, nn.Module):
             self.ddp = next((m for m in replicas.modules() if isinstance(m, DistributedDataParallel)), None)
-            group = _find_replica_group(replicas) if self.ddp is None else self.ddp.process_group
+            group = find_replica_group(replicas) if self.ddp is None else self.ddp.process_group
             self._waiting_key = None if dist.is_initialized() else "replicas"
         elif isinstance(replicas, DeviceMesh) and replicas.ndim == 1:
             group = replicas.get_group()
@@ -74,11 +69,13 @@ class ProcessGroups:
         """Return a copy that uses the same process groups, which cannot be copied."""
         copy = memo[id(self)] = ProcessGroups(self.by_axis.get("replicas"), self._options)
         copy.by_axis = AxisGroups(self.by_axis)
+        copy.is_local = self.is_local
         copy.ddp = deepcopy(self.ddp, memo)
         return copy
 
     def require_replicas(self, key: str) -> None:
         """Raise InputError if the setting ``key`` would be ignored because the gradients arrive averaged."""
+        self._required_key = key
         if not dist.is_initialized():
             self._waiting_key = key
         elif "replicas" not in self.by_axis and dist.get_world_size() > 1:
@@ -97,40 +94,29 @@ class ProcessGroups:
             )
         self._waiting_key = None
 
-    def accept_hybrid_groups(self, modules: Sequence[nn.Module], params: Collection[Tensor]) -> list[Any]:
-        """Return FSDP2's parameter groups that span these replicas, for an optimizer that updates ``params``.
+    def replace_replicas(self, group: dist.ProcessGroup | None) -> None:
+        """Synchronize over ``group`` from now on. Raise InputError if it is None and a setting needs replicas."""
+        self.by_axis.pop("replicas", None)
+        if group is not None:
+            self.by_axis["replicas"] = group
+        self.replicas = self._make_axis("replicas")
+        if self._required_key is not None:
+            self.require_replicas(self._required_key)
 
-        Raises:
-            InputError: If those groups have other trainable parameters.
-        """
-        found = {group: peers for module in modules for group, peers in find_fsdp_replicas(module).items()}
-        groups = [group for group, peers in found.items() if self._is_replica_group(peers)]
-        self._hybrid_params = frozenset(one.sharded_param for group in groups for one in group.fsdp_params)
-        members = (pair for module in modules for pair in module.named_parameters() if pair[1] in self._hybrid_params)
-        require_parameters(members, params, "an HSDP module")
-        return groups
-
-    def disable_ddp_reduction(self, params: Collection[Tensor]) -> None:
-        """Make DDP leave the gradients unreduced, for an optimizer that updates ``params``, which may change later.
-
-        Raises:
-            InputError: If the DDP module that was given has other trainable parameters.
-        """
-        if self.ddp is not None:
-            disable_ddp_reduction(self.ddp, params)
-        if self.replicas.size > 1:
-            watch_ddp_modules(self, partial(ProcessGroups._adopt_ddp, params=params))
-
-    def _adopt_ddp(self, ddp: DistributedDataParallel, params: Collection[Tensor]) -> None:
-        if any(param in params for param in ddp.parameters()) and self._is_replica_group(ddp.process_group):
-            # A module that must keep its own reduction is reported by the check for averaged gradients.
-            with suppress(InputError, RuntimeError):
-                disable_ddp_reduction(ddp, params)
-                self.ddp = ddp
-
-    def _is_replica_group(self, group: dist.ProcessGroup) -> bool:
+    def is_replica_group(self, group: dist.ProcessGroup) -> bool:
+        """Return whether ``group`` has the ranks of the replicas."""
         own = self.by_axis.get("replicas")
         return own is not None and dist.get_process_group_ranks(own) == dist.get_process_group_ranks(group)
+
+    @property
+    def averaged(self) -> Axis:
+        """The axis over which a step averages."""
+        return Axis.from_rank("replicas", 1, 0) if self.is_local else self.replicas
+
+    @property
+    def has_placeholders(self) -> bool:
+        """Whether ``simdist launch`` runs the script on tensors without real values."""
+        return any(getattr(group, "has_placeholders", False) for group in self.by_axis.values())
 
     def find_shard_axis(self, name: str, param: Tensor) -> str | None:
         """Return the name of the axis over which the rows of ``param`` are sharded, or None if they are not.
@@ -149,7 +135,7 @@ class ProcessGroups:
             )
         if "replicas" in self.by_axis:
             peers = set(dist.get_process_group_ranks(self.by_axis["replicas"]))
-            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1 and param not in self._hybrid_params:
+            if len(common := peers.intersection(mesh.mesh.flatten().tolist())) > 1 and param not in self.hybrid_params:
                 raise InputError(
                     f"replicas: got the ranks {sorted(common)}, over which FSDP already reduces {name!r}; expected "
                     "replicas=model on an HSDP mesh, or no replicas"
@@ -182,22 +168,11 @@ class ProcessGroups:
         mesh = Mesh(replicas, shards, Axis.from_rank(name, count, index))
         return Worker(index, count, mesh, seed, InlineOps(index, count)).with_options(self._options)
 
-    def find_any(self, flags: Sequence[bool], device: torch.device) -> list[bool]:
-        """Return whether each flag is set on any shard of any replica. This communicates."""
-        counts = torch.tensor(flags, dtype=torch.int32, device=device)
+    async def count(self, flags: Tensor) -> Tensor:
+        """Return the sum of ``flags`` over all shards, and then over the replicas."""
         for name in sorted(self.by_axis.keys() - {"workers"}, reverse=True):
-            counts = run_program(self._make_axis(name).sum(counts), self.by_axis)
-        return counts.bool().tolist()
-
-    def duplicate(self) -> AxisGroups:
-        """Return a new process group for each axis, whose collectives wait for no others. This communicates."""
-        groups = {
-            axis: dist.new_group(
-                dist.get_process_group_ranks(group), backend=dist.get_backend(group), use_local_synchronization=True
-            )
-            for axis, group in self.by_axis.items()
-        }
-        return AxisGroups(groups, self.by_axis.sent)
+            flags = await self._make_axis(name).sum(flags)
+        return flags
 
     def collect_sent_bytes(self) -> dict[str, int]:
         """Return the bytes that this rank has sent over each axis since the last call."""
@@ -214,7 +189,7 @@ class ProcessGroups:
         return Axis.from_rank(name, group.size(), group.rank(), Label(options=self._options))
 
 
-def _find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
+def find_replica_group(module: nn.Module) -> dist.ProcessGroup | None:
     """Return the ranks that hold copies of a model that has no DDP wrapper, or none yet."""
     if any(isinstance(param, DTensor) for param in module.parameters()):
         return next(iter(find_fsdp_replicas(module).values()), None)
