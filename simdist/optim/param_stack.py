@@ -114,7 +114,8 @@ class ParamStack:
     def write_shard(self, name: str, shard: Tensor) -> None:
         """Overwrite a parameter with its padded shard, unless that is a view of it."""
         local = to_local(self.params[name])
-        if shard.data_ptr() != local.data_ptr():
+        # A tensor subclass may have no memory of its own, and then has the address zero.
+        if not local.data_ptr() or shard.data_ptr() != local.data_ptr():
             local.copy_(shard.flatten()[: local.numel()].view(local.shape))
 
 
