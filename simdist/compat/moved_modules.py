@@ -196,6 +196,7 @@ MOVED_MODULES: dict[str, str] = {
     "simdist.network.two_level": "simdist.network.builtin_topologies.two_level",
     "simdist.network.variation": "simdist.network.bandwidth_variation",
     "simdist.network.wan": "simdist.network.builtin_topologies.wan",
+    "simdist.optim.averaging_check": "simdist.optim.replica_checks",
     "simdist.optim.gradients": "simdist.optim.optimizer",
     "simdist.optimizers.adaptive_rank": "simdist.optimizers.low_rank.adaptive_rank",
     "simdist.optimizers.booking": "simdist.optimizers.cost_accounting",

@@ -25,7 +25,7 @@ def check_updates_survive(groups: Sequence[Mapping[str, Any]], reported: set[str
     before = {
         index: [(x, take_sample(x)) for x in group["params"] if x.element_size() == 2 and x.grad is not None]
         for index, group in enumerate(groups)
-        if group["role"] not in reported and 2 * group["lr"] > group.get("max_lr", group.get("initial_lr", 0))
+        if group["role"] not in reported and _is_near_peak(group)
     }
     yield
     for index, pairs in before.items():
@@ -38,6 +38,10 @@ def check_updates_survive(groups: Sequence[Mapping[str, Any]], reported: set[str
                 "with torch.autocast or FSDP2's MixedPrecisionPolicy",
                 stacklevel=1,
             )
+
+
+def _is_near_peak(group: Mapping[str, Any]) -> bool:
+    return 2 * float(group["lr"]) > float(group.get("max_lr", group.get("initial_lr", 0)))
 
 
 def _measure_lost_share(pairs: Sequence[tuple[Tensor, Tensor]]) -> float:
