@@ -1,0 +1,47 @@
+"""The ladder's tables hold the results of the same study in one piece."""
+
+import json
+
+import pytest
+
+import simdist
+from analysis.findings.ladder import train
+from simdist import Scenario, StudySettings, TuningSettings
+from simdist.results.io.tuning_file import read_tunings
+
+
+def test_training_in_parts_gives_the_trials_and_losses_of_the_whole_study(tmp_path, monkeypatch):
+    base = {
+        "steps": 4,
+        "workload": {"name": "teacher", "batch": 2},
+        "optimizer": {"name": "sgd", "lr": 0.01},
+        "engine": {"name": "stacked"},
+    }
+    study = StudySettings(
+        name="parts",
+        base=Scenario.from_dict({**base, "mesh": {"replicas": 2}}),
+        methods={"SGD": {"optimizer": {"name": "sgd", "lr": 0.01}}},
+        tuning=TuningSettings(methods={"SGD": {"optimizer.lr": [0.001, 0.002, 0.004]}}, seeds=(100,), trials=4),
+        seeds=(0,),
+        budgets=(0.5, 1),
+        rungs=({}, {"mesh.replicas": 4}),
+    )
+    runs = simdist.study(study, out=tmp_path / "whole", progress=False)
+
+    train.train_ladder(study, tmp_path, [1, 0], ["SGD"])
+
+    stored = train.read_rows(tmp_path / "losses.csv")
+    losses = {(row["rung"], int(row["steps"])): float(row["val_loss"]) for row in stored}
+    assert losses == {
+        (run.folder.parents[1].name, run.settings["steps"]): run.summary["final_val_loss"] for run in runs
+    }
+    for rung in (tmp_path / "whole" / "rungs").iterdir():
+        (record,) = read_tunings([rung])
+        trials = train.read_rows(tmp_path / "trials.csv", rung=rung.name)
+        expected = [(trial.changes, trial.losses[0]) for trial in record.data.methods["SGD"].trials]
+        assert [(json.loads(row["settings"]), float(row["val_loss"])) for row in trials] == expected
+
+    monkeypatch.setattr(simdist, "run", pytest.fail)
+    monkeypatch.setattr(simdist, "study", pytest.fail)
+    train.train_ladder(study, tmp_path, [0, 1], ["SGD"])
+    assert train.read_rows(tmp_path / "losses.csv") == stored
