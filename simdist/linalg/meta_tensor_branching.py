@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from collections.abc import Callable
+from typing import TypeAlias, TypeVar
 
 from torch import Tensor
 
 T = TypeVar("T", bool, int)
+#: :func:`decide` for a condition, or a replacement that returns the planned outcome without waiting for the device.
+Decide: TypeAlias = Callable[[Tensor, bool], bool]
 
 
 def decide(x: Tensor, planned: T) -> T:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from simdist.linalg.meta_tensor_branching import decide
+from simdist.linalg.meta_tensor_branching import Decide, decide
 from simdist.linalg.upcast import reduced_q
 
 #: Smallest positive float16, and the largest, at which the ``fp16`` codec saturates.
@@ -66,6 +66,11 @@ class GramFactor(NamedTuple):
     keep: Tensor
     dependent: Tensor
     precision: Tensor
+
+    @property
+    def has_16_bits(self) -> Tensor:
+        """Whether the Gram matrix may have been rounded to 16 bits, ``[..., 1, 1]``. That includes all-zero ones."""
+        return self.precision > torch.finfo(torch.float32).eps
 
     @property
     def upper(self) -> Tensor:
@@ -126,7 +131,7 @@ def _is_representable(x: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def factorize_gram(
-    gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None
+    gram: Tensor, length: int, noise: float, blocks: bool = False, floor: Tensor | None = None, decide: Decide = decide
 ) -> GramFactor:
     """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
@@ -144,6 +149,7 @@ def factorize_gram(
             Frobenius norm.
         blocks: the matrices are column blocks of one W, ``[..., blocks, r, r]``, and ``noise`` refers to its norm.
         floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
+        decide: selects the slow path for dependent columns.
     """
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)
@@ -172,7 +178,7 @@ def factorize_gram(
     keep = above_noise
     # This branch only saves time: well-conditioned matrices get the same values either way. Gram matrices are
     # replicated, so all workers take the same branch.
-    if not decide(ok.all(), planned=True):
+    if not decide(ok.all(), True):
         fallback, independent = _cholesky_without_dependent_columns(scaled, tolerance)
         lower = torch.where(ok[..., None, None], lower, fallback)
         keep = above_noise & torch.where(ok[..., None], torch.ones_like(above_noise), independent)
@@ -188,10 +194,7 @@ def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFa
     conditioning. Unless this is the ``last`` Cholesky QR pass, all columns are kept and the next pass decides which to
     drop. Other matrices keep ``plain``.
     """
-    shifts = plain.precision > torch.finfo(torch.float32).eps
-    if not decide(shifts.any(), planned=False):
-        return plain
-    shifts = shifts & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
+    shifts = plain.has_16_bits & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     keep = plain.keep if last else plain.keep | shifts
     inexact = torch.zeros_like(shifts)
     # All-zero padding matrices look like 16-bit ones; exclude them so that they do not trigger an SVD at every step.

@@ -21,7 +21,8 @@ def copy_groups(groups: AxisGroups, count: int, device: torch.device) -> list[Ax
         _align_group_counts(groups, device)
     for group, number in missing.items():
         ranks = dist.get_process_group_ranks(group)
-        timeout = group._get_backend(device).options._timeout
+        options = group._get_backend(device).options  # a backend from a plugin may have none
+        timeout = None if options is None else options._timeout
         backend = dist.get_backend(group)
         _COPIES[group] += [
             dist.new_group(ranks, timeout, backend, use_local_synchronization=True) for _ in range(number)

@@ -36,7 +36,7 @@ from simdist.optim.roles import name_parameters
 from simdist.optim.rounding_check import check_updates_survive
 from simdist.optim.stack_cache import StackCache
 from simdist.optim.stack_update import StackUpdate
-from simdist.optim.step_program import StepProgram
+from simdist.optim.step_program import StepProgram, read_surprises
 from simdist.optim.wrapper_control import WrapperControl
 from simdist.optim.wrapper_search import end_searches, start_search
 from simdist.optim.wrappers import check_not_replaced, find_calling_scaler, is_called_from
@@ -274,6 +274,7 @@ class RuleOptimizerBase(torch.optim.Optimizer, ABC):
             program.run_in_turn(grads, self._process_groups.by_axis, self._clipping)
         else:
             program.start_exchanges(grads, self._process_groups.by_axis).finish()
+        program.settle(read_surprises([program]), self._process_groups.by_axis)
         self._commit(program.encoding)
 
     @contextmanager

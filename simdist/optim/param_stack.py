@@ -59,11 +59,13 @@ class ParamStack:
         state: The rule's state for the whole stack.
         bucket: The index of the bucket in which the stack is updated during the backward pass.
         is_exported: Whether a ``state_dict()`` refers to the state's tensors, so that a step must not overwrite them.
+        took_usual_branches: Whether every condition of the last step had its usual outcome, so that the next guesses.
     """
 
     #: Class attributes, because earlier pickles lack them.
     bucket = 0
     is_exported = False
+    took_usual_branches = True
 
     def __init__(self, assignment: Assignment, params: Mapping[str, Tensor], group: int, worker: Worker) -> None:
         self.assignment, self.group, self.worker = assignment, group, worker

@@ -16,6 +16,11 @@ from simdist.optimizers.pending_step import PendingStep
 from simdist.program.state_serialization import iter_tensors
 
 
+def runs_asynchronously(x: Tensor) -> bool:
+    """Return whether reading a value of ``x`` would make the host wait for a device."""
+    return not (x.is_cpu or x.is_meta)
+
+
 class StackUpdate:
     """One step of a stack, for the parameters in ``used``.
 
@@ -25,6 +30,8 @@ class StackUpdate:
 
     Attributes:
         is_in_place: Whether the step reads the weights only when it is committed.
+        surprises: For each branch on a GPU, whether its condition had the unusual outcome. The rule takes the usual
+            branch without waiting for the device, so a step with any entries is committed only by :meth:`settle`.
     """
 
     def __init__(self, stack: ParamStack, settings: UpdateSettings, used: Collection[Tensor], is_early: bool) -> None:
@@ -40,6 +47,7 @@ class StackUpdate:
         self._versions = [tensor._version for tensor in iter_tensors(self._state)]
         self._pending: PendingStep | None = None
         self._result: tuple[Tensor, Any] | None = None
+        self.surprises: list[Tensor] = []
 
     def is_current(self, settings: UpdateSettings) -> bool:
         """Return whether the state and the settings are still those from which an early update started."""
@@ -55,7 +63,8 @@ class StackUpdate:
             if not self._is_early:
                 stack.detach_state()
             batches = [self._to_entries(self._read_gradient(grads, param)) for param in stack.params.values()]
-            self._pending = await a.rule.begin_in_place(a.stack, batches, stack.state, worker, self._is_early)
+            guess = self._guess_branch if runs_asynchronously(batches[0]) else None
+            self._pending = await a.rule.begin_in_place(a.stack, batches, stack.state, worker, self._is_early, guess)
         else:
             before = stack.stack_params(), stack.state
             grad = a.joined({name: self._read_gradient(grads, param) for name, param in stack.params.items()})
@@ -67,8 +76,24 @@ class StackUpdate:
         if not self._is_early:
             self.commit()
 
+    def _guess_branch(self, condition: Tensor, usual: bool) -> bool:
+        self.surprises.append(condition != usual)
+        # Causes such as 16-bit statistics persist, and guessing would then double the work of every step.
+        return usual if self.stack.took_usual_branches else bool(condition)
+
+    async def settle(self, is_surprised: bool) -> None:
+        """Commit the step, given whether any of ``surprises`` is true."""
+        assert self._pending is not None
+        if is_surprised and self.stack.took_usual_branches:
+            self._pending = await self._pending.correct()
+        self.stack.took_usual_branches = not is_surprised
+        self.surprises = []
+        self.commit()
+
     def commit(self) -> None:
         """Overwrite the parameters and the state with the results of :meth:`compute`, unless that has done so."""
+        if self.surprises:
+            return
         stack = self.stack
         if self._pending is not None:
             stack.detach_state()

@@ -55,6 +55,11 @@ class StepProgram(NamedTuple):
         for update in self.updates:
             update.commit()
 
+    def settle(self, surprises: Mapping[StackUpdate, bool], groups: AxisGroups) -> None:
+        """Correct and commit the updates that have guessed a branch, given the result of :func:`read_surprises`."""
+        if programs := [update.settle(surprises[update]) for update in self.updates if update in surprises]:
+            run_program(self._encode(together(*programs)), groups, self.factor_dtype)
+
     def start_exchanges(self, grads: Gradients, groups: AxisGroups) -> ProgramRun[Any]:
         """Return a run that sends gradients and factors together, so that only dependent messages wait."""
 
@@ -88,3 +93,12 @@ class StepProgram(NamedTuple):
         mean = await self.replicas.mean(torch.cat([x.flatten() for x in grads.values()]), wire="grads")
         parts = mean.split([x.numel() for x in grads.values()])
         return {param: part.view(x.shape) for (param, x), part in zip(grads.items(), parts, strict=True)}
+
+
+def read_surprises(programs: Sequence[StepProgram]) -> dict[StackUpdate, bool]:
+    """Return whether a condition had its unusual outcome, for each update with any. This waits for the device once."""
+    updates = [update for program in programs for update in program.updates if update.surprises]
+    if not updates:
+        return {}
+    flags = [torch.stack(update.surprises).any() for update in updates]
+    return dict(zip(updates, torch.stack([x.to(flags[0].device) for x in flags]).tolist(), strict=True))

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from simdist.linalg.blockwise import iter_blocks, map_blockwise
+from simdist.linalg.meta_tensor_branching import Decide
 from simdist.optimizers.adamw_kernel import can_compile, update_compiled
 from simdist.optimizers.base import Decay, Rule, Stack, optimizers
 from simdist.optimizers.moments import AdamSettings, MomentOrder, bound_adam_mean
@@ -98,7 +99,7 @@ class AdamWBase(Rule):
         return type(self).update is AdamWBase.update and state.mean.dtype == state.square.dtype == dtype
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> _PendingMoments:
         return _PendingMoments(self, stack, grads, self._compute_corrections(state.step + 1, state.mean.dtype))
 
@@ -149,6 +150,9 @@ class _PendingMoments(NamedTuple):
     stack: Stack
     grads: Sequence[Tensor]
     corrections: Sequence[Tensor]
+
+    async def correct(self) -> _PendingMoments:
+        return self
 
     def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
         tensors = x, self.grads[entries.start // len(x)], state.mean[entries], state.square[entries]

@@ -17,6 +17,7 @@ import torch
 from pydantic import AfterValidator
 from torch import Tensor
 
+from simdist.linalg.meta_tensor_branching import Decide
 from simdist.optimizers.moments import USUAL_MOMENTS, AdamSettings, MomentOrder, MomentTransform, average_stacked_moment
 from simdist.optimizers.pending_step import PendingStep
 from simdist.optimizers.stack import Stack as Stack
@@ -245,13 +246,15 @@ class Rule(Settings, ABC):
         return False
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingStep:
         """Do the part of :meth:`update` that communicates, without stacking the parameters or their gradients.
 
         Args:
             grads: The gradient of each parameter, as a batch of equally many entries. They stay unchanged.
             keeps_state: Whether ``state`` must stay unchanged too, until the result is applied.
+            guess: Takes a condition and its usual outcome, and returns the branch to take without waiting for the
+                device. If that was wrong, the caller corrects the result before applying it.
         """
         raise TypeError(f"{self.name} has no in-place step")
 

@@ -10,6 +10,9 @@ from torch import Tensor
 class PendingStep(Protocol):
     """An update of a stack that has sent all its messages, and has yet to change the parameters."""
 
+    async def correct(self) -> PendingStep:
+        """Return this step with all that depends on guessed branches computed again. Only shards may communicate."""
+
     def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
         """Overwrite ``x``, which holds these entries of the stack, and possibly their part of ``state``."""
 

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from simdist.optim import OrthDion, RuleOptimizer
+from simdist.optim import OrthDion, RuleOptimizer, stack_update
 from simdist.optimizers import AdamW
 from tests.optim.encoded_checks import count_bytes
 from tests.optim.rank_checks import save_and_load
@@ -39,12 +39,14 @@ QUICK_RUNS = [
     ("recipe", "plain", (2, 2)),
     ("recipe", "edit data on one rank", (2, 1)),
     ("recipe", "growing batch", (2, 1)),
+    ("orth_dion", "wrong guess", (2, 2)),
 ]
 ALL_RUNS = [
     *((method, "plain", mesh) for method in METHODS for mesh in [(2, 1), (2, 2)]),
     ("orth_dion", "plain", (4, 1)),
     *(("recipe", loop, (2, 1)) for loop in (*SPOILING_LOOPS, *HARMLESS_LOOPS)),
     ("recipe", "edit data on one rank", (2, 2)),
+    ("orth_dion", "wrong guess", (2, 2)),
 ]
 
 
@@ -114,13 +116,16 @@ def train(method, loop, shape, mesh, traffic, **options):
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, STEPS + 1) if loop == "one cycle" else None
     data = torch.Generator().manual_seed(dist.get_rank())
     calls = []
+    # As on a GPU, the buckets then guess the branches of the QR. A zero residual and gradient need an unusual one.
+    stack_update.runs_asynchronously = lambda x: loop == "wrong guess" and options["buckets"] is not None
     for step in range(1, STEPS + 1):
         traffic.calls = []
         passes = {"no_sync": 2, "growing batch": 1 + (step > 2)}.get(loop, 1)
         for index in range(passes):
             tokens = torch.randint(32, (4,), generator=data)
             with model.no_sync() if loop == "no_sync" and index == 0 else nullcontext():
-                nn.functional.cross_entropy(model(tokens), tokens.roll(1)).backward()
+                loss = nn.functional.cross_entropy(model(tokens), tokens.roll(1))
+                (loss * ((loop, step) != ("wrong guess", 3))).backward()
         spoil(loop, model, optimizer, step)
         if (loop, step) != ("skip", 2):
             optimizer.step()
@@ -130,6 +135,9 @@ def train(method, loop, shape, mesh, traffic, **options):
             scheduler.step()
         if (loop, step) == ("reload", 2):
             optimizer.load_state_dict(save_and_load(optimizer.state_dict()))
+        if (loop, step) == ("wrong guess", 2):
+            for state in optimizer.state.values():
+                state.get("buffer", torch.empty(0)).zero_()
         if (loop, step) == ("new rank", 2):
             optimizer.param_groups[0]["rank"] = RANK + 1
     params = [getattr(param, "_local_tensor", param).detach().clone() for param in model.parameters()]

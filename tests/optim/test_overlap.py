@@ -77,6 +77,11 @@ def test_a_loop_that_spoils_the_overlap_is_told_once_and_then_sends_nothing_twic
         assert [group for group, _ in found["calls"][-1]] == [found["main group"]] * EXCHANGES["recipe"], key
 
 
+def test_a_wrong_guess_is_corrected_without_messages_between_replicas(ranks):
+    for _, found in select(ranks[0], ["wrong guess"], [BUCKETS]):
+        assert found["calls"][2] == found["calls"][1]
+
+
 def test_other_loops_keep_the_overlap(ranks):
     for key, found in select(ranks[0], HARMLESS_LOOPS, [BUCKETS]):
         assert is_overlapped(found), key

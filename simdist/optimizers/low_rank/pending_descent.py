@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +21,7 @@ class PendingDescent(NamedTuple):
         accumulated: M, ``[matrices, rows, n]``, which becomes the new residual.
         u: U, ``[matrices, n, r]``.
         cleared: the W whose product with U leaves the residual, ``[matrices, rows, r]``.
+        recompute: returns ``factor`` without guessing any branch; None if none was guessed.
     """
 
     rule: Rule
@@ -30,6 +32,10 @@ class PendingDescent(NamedTuple):
     u: Tensor
     cleared: Tensor
     factor: FactorResult
+    recompute: Callable[[], Awaitable[FactorResult]] | None
+
+    async def correct(self) -> PendingDescent:
+        return self if self.recompute is None else self._replace(factor=await self.recompute(), recompute=None)
 
     def apply(self, entries: slice, x: Tensor, state: Any, lr: float) -> None:
         left = self.u[entries] if self.stack.turned else self.factor.update[entries]

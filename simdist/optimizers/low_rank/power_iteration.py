@@ -49,6 +49,7 @@ from torch.nn.functional import pad
 from simdist.errors import InputError
 from simdist.linalg.blockwise import multiply_blockwise
 from simdist.linalg.costs import Cost, matmul_cost
+from simdist.linalg.meta_tensor_branching import Decide
 from simdist.linalg.zero_padding import mark_nonzero_matrices, skip_padding
 from simdist.optimizers.base import MeshShape, ParameterStates, Stack
 from simdist.optimizers.cost_accounting import record_compute
@@ -327,7 +328,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return not (self._has_step_hooks() or self.average_buffers_every)
 
     async def begin_in_place(
-        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool
+        self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingDescent:
         stack = self.orient(stack)
         dtype = grads[0].dtype
@@ -335,10 +336,21 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         for residual, grad in zip(accumulated.split(len(grads[0])), grads, strict=False):
             residual.add_(grad.mT if stack.turned else grad)
         state = state._replace(basis=state.basis.to(dtype))
-        u, w, sent, factor = await self._factors(stack, accumulated, state, worker)
+        u, w, sent, factor = await self._factors(stack, accumulated, state, worker, guess)
         cleared = self._select_cleared(accumulated, u, w, sent)
         scale = float(self.update_size(stack, state))
-        return PendingDescent(self, self.plan(), scale, stack, accumulated, u, cleared, factor)
+        recompute = partial(self._recompute_right_factor, stack, w, state.basis, worker) if guess else None
+        return PendingDescent(self, self.plan(), scale, stack, accumulated, u, cleared, factor, recompute)
+
+    async def _recompute_right_factor(self, stack: Stack, w: Tensor, basis: Tensor, worker: Worker) -> FactorResult:
+        right = RIGHT_FACTORS[self.plan().right.right_factor]
+        assert not isinstance(right, ExactFactorMethod), "it does not guess"
+        return await right.apply(w, basis, self._make_factor_context(stack, worker, None))
+
+    def _make_factor_context(self, stack: Stack, worker: Worker, guess: Decide | None) -> FactorContext:
+        m, n = stack.shape
+        layout = StackLayout(m, n, stack.count, worker, count_sent_matrices(stack, worker), len(stack.names))
+        return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
         """Return the W whose product with U leaves the residual."""
@@ -423,15 +435,13 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return every > 0 and step % every == 0 and self.syncs_replicas(stack.shape, stack.mesh)
 
     async def _factors(
-        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker
+        self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
         """Run one power iteration on the momentum M; return U, ``M U``, its part sent in a codec, and Vbar."""
-        m, n = stack.shape
         low_rank = state.basis.shape[-1]
-        choice = self.plan().right
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
-        setting = FactorContext(choice, StackLayout(m, n, stack.count, worker, count_sent_matrices(stack, worker)))
-        right = RIGHT_FACTORS[choice.right_factor]
+        setting = self._make_factor_context(stack, worker, guess)
+        right = RIGHT_FACTORS[setting.choice.right_factor]
         cost = right.cost(stack.rows, low_rank, setting)
         dtype = accumulated.dtype
         matmul = self._matmul_cost(stack, state)

@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import Cost, cholesky_qr_cost, householder_qr_cost, matmul_cost, svd_cost
+from simdist.linalg.meta_tensor_branching import Decide, decide
 from simdist.linalg.orthonormalize import is_nonzero_matrix, leading_columns_mask
 from simdist.linalg.positive_qr import PositiveQR, interpolate_from_r, polar_from_r
 from simdist.linalg.upcast import reduced_q
@@ -125,10 +126,15 @@ class RightFactorSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorContext:
-    """Inputs of a right-factor algorithm other than tensors: the user's settings and the matrices' sharding."""
+    """Inputs of a right-factor algorithm other than tensors: the user's settings and the matrices' sharding.
+
+    Attributes:
+        guess: replaces :func:`decide` where a wrong outcome raises no error, and is wrong on all shards alike.
+    """
 
     choice: RightFactorSettings
     place: StackLayout
+    guess: Decide | None = None
 
 
 @dataclass(frozen=True)
@@ -183,12 +189,15 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
     core = _get_r_transform(context)
 
     def make(qr: PositiveQR) -> Tensor:
-        return qr.q if core is None else qr.q @ core(qr.upper)
+        return qr.q if core is None else qr.q @ core(qr.upper).to(qr.q.dtype)
 
     if context.choice.orthonormalization == "all_to_all":
         update, keep = await all_to_all_qr(w, make, context.place)
         return FactorResult(update, torch.where(keep, update, v), keep=keep)
-    result = await gram_qr(w, context.choice.gram_passes, context.place)
+    passes = context.choice.gram_passes
+    # An SVD, which these other settings need, rejects the NaNs of a failed factorization.
+    guess = context.guess if core is None and passes != "auto" else None
+    result = await gram_qr(w, passes, context.place, decide=guess or decide)
     update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
     # Columns of W that are only rounding noise update no parameters and keep their previous basis vector.
     return FactorResult(

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from simdist.linalg.costs import cholesky_qr_cost, householder_qr_cost
-from simdist.linalg.meta_tensor_branching import decide
+from simdist.linalg.meta_tensor_branching import Decide, decide
 from simdist.linalg.orthonormalize import GramFactor, factorize_gram, mask_with_identity, stabilize_gram_factor
 from simdist.linalg.positive_qr import PositiveQR, positive_qr
 from simdist.linalg.tolerances import estimate_noise_floor, find_storage_noise
@@ -41,7 +41,8 @@ _MIN_FLOAT32_SINE = 0.03
 class StackLayout(NamedTuple):
     """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle.
 
-    ``sent`` is the number of leading matrices that replicas exchange, or None for all.
+    ``sent`` is the number of leading matrices that replicas exchange, and ``filled`` the number that precede the
+    all-zero padding. None stands for all.
     """
 
     m: int
@@ -49,6 +50,7 @@ class StackLayout(NamedTuple):
     matrices: int
     worker: Worker
     sent: int | None = None
+    filled: int | None = None
 
     @property
     def shards(self) -> Axis:
@@ -81,7 +83,9 @@ def select_product_dtype(w: Tensor) -> torch.dtype:
     return torch.float64 if w.is_cpu or w.is_meta else torch.promote_types(w.dtype, torch.float32)
 
 
-async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False) -> ShardedQR:
+async def gram_qr(
+    w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bool = False, decide: Decide = decide
+) -> ShardedQR:
     """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR.
 
     With ``passes="auto"``, the first Gram matrices of the whole batch, which all workers share, select one of:
@@ -95,7 +99,7 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
     differently.
 
     With ``blocks``, W is split into column blocks, ``[..., matrices, blocks, rows, rank]``, which are factorized
-    separately.
+    separately. All branches go through ``decide``, and all shards take the same ones.
     """
     dtype = select_product_dtype(w)
     gram = await _reduce_gram(w.to(dtype), w, layout, "gram")
@@ -104,17 +108,17 @@ async def gram_qr(w: Tensor, passes: GramPasses, layout: StackLayout, blocks: bo
     norm = squares.squeeze(-2).double().sum(dim=(-2, -1) if blocks else -1, keepdim=True).sqrt().nan_to_num(0.0, 0.0)
     # The shards of one process receive the same Gram matrix, so they share its factorization.
     share = layout.worker.ops.apply_shared
-    factorize = partial(factorize_gram, length=layout.m, noise=noise, blocks=blocks)
+    factorize = partial(factorize_gram, length=layout.m, noise=noise, blocks=blocks, decide=decide)
     first = share(factorize, gram)
-    if passes == "auto" and decide(first.dependent.any(), planned=False):
+    if passes == "auto" and decide(first.dependent.any(), False):
         return await _gather_and_factorize(w, squares, layout, blocks)
     second_pass = (
-        decide((first.orthogonality_error > ORTHOGONALITY_TOLERANCE).any(), planned=False)
-        if passes == "auto"
-        else passes == 2
+        decide((first.orthogonality_error > ORTHOGONALITY_TOLERANCE).any(), False) if passes == "auto" else passes == 2
     )
-    first = stabilize_gram_factor(first, gram, last=not second_pass)
-    if dtype != torch.float64 and decide(_is_ill_conditioned(first).any(), planned=False):
+    matrix_dim = -4 if blocks else -3
+    if decide(first.has_16_bits.movedim(matrix_dim, 0)[: layout.filled].any(), False):
+        first = stabilize_gram_factor(first, gram, last=not second_pass)
+    if dtype != torch.float64 and decide(_is_ill_conditioned(first).any(), False):
         dtype = torch.float64
     q = first.solve(w, dtype)
     upper = first.upper
