@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from simdist.compat.compute_settings import upgrade_compute
-from simdist.compat.scenarios import infer_release, translate_keys, upgrade_stored_scenario
+from simdist.compat.scenarios import infer_release, pin_bucket_order, translate_keys, upgrade_stored_scenario
 
 _TEXT = {"format": "auto", "parts": "auto", "field": "text", "repeat": False}
 _MUONS = ("muon", "muon_bp", "ef21_muon", "normuon", "dion2", "dion3")
@@ -176,7 +176,7 @@ def align_conditions(conditions: Mapping[str, Any], saved: Mapping[str, Any], ru
     Args:
         saved, run: the run's scenario as stored, and after :func:`align_scenario`.
     """
-    aligned = upgrade_scenario({**saved, **conditions})
+    aligned = pin_bucket_order(upgrade_scenario({**saved, **conditions}))
     _adopt(aligned, saved, [run], defaults=False)
     return {key: aligned[key] for key in conditions}
 

@@ -46,7 +46,18 @@ def translate_keys(data: Mapping[str, Any], warn: bool = False) -> dict[str, Any
 
 def upgrade_stored_scenario(data: Mapping[str, Any], warn: bool = False) -> dict[str, Any]:
     """Return a saved scenario in current keys, with the meaning that it had in its release. Idempotent."""
-    return translate_keys(pin_release_behavior(data), warn)
+    return pin_bucket_order(translate_keys(pin_release_behavior(data), warn))
+
+
+def pin_bucket_order(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return stored settings with the ``overlap.in_turn`` of their times: release 0.5 let no bucket wait for another.
+
+    This is for reading and retiming. A run that is resumed or repeated is timed like a new one, from its first step.
+    """
+    overlap = stored.get("overlap")
+    if not isinstance(overlap, Mapping) or overlap.get("policy") != "dataflow":
+        return stored
+    return {**stored, "overlap": {**overlap, "in_turn": overlap.get("in_turn", False)}}
 
 
 def pin_release_behavior(data: Any) -> Any:

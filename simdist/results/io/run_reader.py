@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow
 
 from simdist.compat.scenario_comparison import align_conditions, align_scenario, predates_software, upgrade_scenario
-from simdist.compat.scenarios import infer_release, upgrade_stored_scenario
+from simdist.compat.scenarios import infer_release, pin_bucket_order, upgrade_stored_scenario
 from simdist.errors import InputError
 from simdist.files.folder_format import check_folder
 from simdist.results.compare.display_order import sweep_sort_key
@@ -366,7 +366,7 @@ def read_run(folder: Path) -> Run:
     """Load a run folder and its ``simdist retime`` results; the transfer log and diagnostics are read on demand."""
     check_folder(folder)
     saved = read_yaml(folder / "scenario.yaml")
-    scenario = upgrade_scenario(saved)
+    scenario = pin_bucket_order(upgrade_scenario(saved))
     if is_launched(saved) and (folder / "environment.json").exists():
         scenario = add_script_version(scenario, read_json(folder / "environment.json", Environment))
     summary = read_json(folder / "summary.json", Summary)

@@ -30,9 +30,9 @@ class Dataflow(FSDP):
     """FSDP2's schedule within a replica, while gradients and factors cross between replicas as soon as they exist.
 
     The FSDP units form buckets in the order of the backward pass. Once a bucket's gradients are reduced over the
-    shards, it is compressed, averaged and updated during the rest of that pass, on communicators of its own, so that
-    no bucket waits for another's latency. Its messages leave together unless one depends on another: AdamW needs one
-    exchange, and Orth-Dion two. ``simdist.optim`` runs this schedule with the argument ``buckets``.
+    shards, it is compressed and exchanged during the rest of that pass, on communicators of its own. Its messages leave
+    together unless one depends on another: AdamW needs one exchange, and Orth-Dion two. ``simdist.optim`` runs this
+    schedule with the argument ``buckets``.
 
     Whatever needs all gradients at once postpones the updates, and with them an optimizer's factors, until the backward
     pass has ended: ``clip_grad_norm``, SAM, robust aggregation, a gradient hook or an adaptive rank.
@@ -40,12 +40,17 @@ class Dataflow(FSDP):
     Attributes:
         buckets: number of buckets, with equally many units each. With 1, nothing is sent during the backward pass.
             More buckets leave fewer bytes for the end, but launch more kernels and can leave owners of matrices idle.
+        in_turn: whether a bucket starts only once the previous one has begun its last exchange, and the buckets' final
+            updates follow the backward pass in order. ``simdist.optim`` does so, because NCCL needs the same order of
+            collectives on all ranks. With two exchanges, each bucket then adds the link's latency, so fewer buckets
+            can be faster. If false, no bucket waits for another.
     """
 
     overlaps_updates: ClassVar[bool] = True
 
     policy: str = "dataflow"
     buckets: PositiveInt = 8
+    in_turn: bool = True
 
     def graph(self, step: StepOps) -> StepGraph:
         builder = GraphBuilder(step)
@@ -84,14 +89,30 @@ class Dataflow(FSDP):
         stages = build_stages(waves, lambda unit: last_passes.get(unit, final))
         names = {number: f" (bucket {index + 1})" for index, number in enumerate(sorted(stages))}
         reduced: list[int] = []
+        #: The tasks that precede the latest exchange, which is issued when they end.
+        issued: tuple[int, ...] = ()
+        #: For each bucket, the tasks that end its early part, its remaining stages and its name.
+        remainders: list[tuple[tuple[int, ...], Sequence[Stage], str]] = []
 
         def follow(number: int, last: tuple[int, ...]) -> tuple[int, ...]:
+            nonlocal issued
             reduced.extend(last)
             if number not in stages:
                 return ()
-            return _add_stages(builder, stages[number], tuple(reduced), names[number])
+            if not self.in_turn:
+                return _add_stages(builder, stages[number], tuple(reduced), names[number])
+            early = _count_early_stages(stages[number], is_last=number == final)
+            ends = tuple(dict.fromkeys((*reduced, *issued)))
+            for stage in stages[number][:early]:
+                issued = _add_local_work(builder, stage, ends, names[number])
+                ends = _add_exchange(builder, stage, issued, names[number])
+            remainders.append((ends, stages[number][early:], names[number]))
+            return ()
 
-        return self.schedule_passes(builder, passes, before, follow)
+        last = self.schedule_passes(builder, passes, before, follow) + issued
+        for ends, remaining, name in remainders:
+            last = _add_stages(builder, remaining, tuple(dict.fromkeys((*last, *ends))), name)
+        return last
 
     def _find_last_passes(self, step: StepOps, passes: Sequence[RecordedPass]) -> dict[str, int]:
         """Return, for each unit with a backward pass, the index of the pass that completes its bucket."""
@@ -123,14 +144,32 @@ def _split_at_barriers(step: StepOps) -> Iterator[_Stretch | BarrierWave]:
     yield stretch
 
 
+def _count_early_stages(stages: Sequence[Stage], is_last: bool) -> int:
+    """Return how many of a bucket's stages run before any bucket's final update.
+
+    These reach up to its last exchange. The last bucket issues only its first, which the other buckets' updates hide.
+    """
+    counts = [index + 1 for index, stage in enumerate(stages) if stage.exchange] or [0]
+    return counts[0] if is_last else counts[-1]
+
+
 def _add_stages(builder: GraphBuilder, stages: Sequence[Stage], last: tuple[int, ...], name: str) -> tuple[int, ...]:
     """Add the tasks of one bucket, which start after the tasks ``last``, and return those that end it."""
     for stage in stages:
-        for items in stage.local.values():
-            last = builder.add_items(items, last, lambda op: communicator_stream(op) + name, COMPRESSION_STREAM)
-        if stage.exchange:
-            last = builder.add_items(stage.exchange, last, lambda op: parallel_stream(op) + name, COMPRESSION_STREAM)
+        last = _add_exchange(builder, stage, _add_local_work(builder, stage, last, name), name)
     return last
+
+
+def _add_local_work(builder: GraphBuilder, stage: Stage, last: tuple[int, ...], name: str) -> tuple[int, ...]:
+    for items in stage.local.values():
+        last = builder.add_items(items, last, lambda op: communicator_stream(op) + name, COMPRESSION_STREAM)
+    return last
+
+
+def _add_exchange(builder: GraphBuilder, stage: Stage, last: tuple[int, ...], name: str) -> tuple[int, ...]:
+    if not stage.exchange:
+        return last
+    return builder.add_items(stage.exchange, last, lambda op: parallel_stream(op) + name, COMPRESSION_STREAM)
 
 
 def _is_diagnostic(item: StepItem) -> bool:

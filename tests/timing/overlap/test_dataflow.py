@@ -30,10 +30,10 @@ def work(seconds, scope, kernels=0):
     return (ComputeOp(seconds * 1e9, purpose="optimizer", kernels=kernels, scope=scope),)
 
 
-def simulate(waves, buckets=4, latency=0.0, passes=BACKWARD):
+def simulate(waves, buckets=4, latency=0.0, passes=BACKWARD, in_turn=True):
     network = {"topology": "full-mesh", "bandwidth": 8 * SECOND, "latency": latency, "window": "1TB"}
     compute = {"device": "custom", "peak_flops": 1e9, "mfu": 1.0, "launch": 0.25}
-    overlap = Dataflow(buckets=buckets)
+    overlap = Dataflow(buckets=buckets, in_turn=in_turn)
     conditions = Conditions(mesh={"replicas": 2}, network=network, compute=compute, overlap=overlap)
     return replay(open_recording([(*passes, *waves)]), conditions).seconds
 
@@ -54,7 +54,22 @@ def test_latency_is_paid_once_for_each_dependent_message(buckets):
     assert simulate([table], buckets, latency=10) == pytest.approx(4 + 10)
     assert simulate([table, factor], buckets, latency=10) == pytest.approx(4 + 10)
     assert simulate([factor + factor], buckets, latency=10) == pytest.approx(4 + 10)
-    assert simulate([table, factor, factor], buckets, latency=10) == pytest.approx(4 + 20)
+    assert simulate([table, factor, factor], buckets, latency=10, in_turn=False) == pytest.approx(4 + 20)
+
+
+@pytest.mark.parametrize(("buckets", "seconds"), [(1, 4 + 20), (2, 2 + 30), (4, 1 + 50)])
+def test_a_bucket_starts_when_the_previous_one_has_begun_its_last_exchange(buckets, seconds):
+    factor = exchange(0, make_scope())
+    assert simulate([factor, factor], buckets, latency=10) == pytest.approx(seconds)
+
+
+def test_final_updates_follow_the_backward_pass_and_precede_the_last_buckets_second_exchange():
+    factor = exchange(0, make_scope())
+    update = work(8, make_scope())
+    # The last bucket's first exchange leaves at 4 and takes 0.5, which the three other updates of 2 each hide.
+    assert simulate([factor, factor, update], latency=0.5) == pytest.approx(4 + 3 * 2 + 0.5 + 2)
+    assert simulate([factor, update], latency=0.5) == pytest.approx(4 + 4 * 2)
+    assert simulate([factor, update], latency=10) == pytest.approx(1 + 10 + 4 * 2)
 
 
 def test_messages_leave_together_without_any_passes():
