@@ -6,12 +6,13 @@ import multiprocessing
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import Generic, TypeVar
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 
@@ -43,6 +44,14 @@ def start_forked(function: Callable[[], T], niceness: int = 0) -> Callable[[], T
         return result
 
     return wait
+
+
+def map_on_two_cores(function: Callable[[S], T], items: Sequence[S]) -> list[T]:
+    """Return ``function`` of each item, of which :func:`start_forked` computes the second half."""
+    calls: list[Callable[[], T]] = [partial(function, item) for item in items]
+    half = (len(calls) + 1) // 2
+    wait = start_forked(partial(_call_all, calls[half:])) if calls[half:] else list
+    return [*_call_all(calls[:half]), *wait()]
 
 
 class ForkedBatches(Generic[T]):

@@ -6,7 +6,7 @@ import threading
 import pytest
 import torch
 
-from simdist.machine.forked_call import start_forked
+from simdist.machine.forked_call import map_on_two_cores, start_forked
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 
@@ -32,3 +32,11 @@ def test_the_child_does_not_use_the_thread_pool_of_the_parent(monkeypatch):
         assert (start_forked(torch.get_num_threads)(), torch.get_num_threads()) == (1, 2)
     finally:
         torch.set_num_threads(before)
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 5])
+def test_another_process_maps_the_second_half(count, monkeypatch):
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    results = map_on_two_cores(lambda item: (item, os.getpid()), range(count))
+    assert [item for item, _ in results] == list(range(count))
+    assert [item for item, process in results if process != os.getpid()] == list(range(count - count // 2, count))

@@ -63,13 +63,11 @@ def test_every_mixture_is_reported_as_what_it_is(
     ended: Ended, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endings: tuple[str, ...]
 ) -> None:
     # figures are made, but writing them takes ten times as long; those of all endings are laid out, too
-    urls = {"svg": "", "pdf": ""}
+    files = dict.fromkeys(("png", "svg", "pdf"), b"")
     if len(endings) <= 2:
-        monkeypatch.setattr(reports, "embed_figure", lambda drawn, folder: urls)
+        monkeypatch.setattr(reports, "render_figure", lambda figure: files)
     else:
-        monkeypatch.setattr(
-            reports, "embed_figure", lambda drawn, folder: drawn.figure.draw_without_rendering() or urls
-        )
+        monkeypatch.setattr(reports, "render_figure", lambda figure: figure.draw_without_rendering() or files)
     for at, ending in enumerate(endings):
         ended(f"method{at}", ending)
     comparison = compare([tmp_path])

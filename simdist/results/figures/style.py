@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from io import BytesIO
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
@@ -381,20 +382,30 @@ def marker_spacing(points: int) -> tuple[int, int]:
 
 
 @with_style
-def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
-    """Write ``stem.png``, ``stem.svg`` and ``stem.pdf`` without timestamps, so that the files are reproducible.
-
-    Returns:
-        The paths of the PNG and SVG files.
-    """
-    stem.parent.mkdir(parents=True, exist_ok=True)
-    png, svg, pdf = (stem.with_name(f"{stem.name}.{kind}") for kind in ("png", "svg", "pdf"))
+def render_figure(figure: Figure, metadata: Mapping[str, Any] | None = None) -> dict[str, bytes]:
+    """Return a figure's ``png``, ``svg`` and ``pdf`` files, without timestamps so that they are reproducible."""
+    files = {kind: BytesIO() for kind in ("png", "svg", "pdf")}
+    own = metadata or {}
     with warnings.catch_warnings():
         # characters missing from the font are drawn as boxes
         warnings.filterwarnings("ignore", "Glyph .* missing from font")
-        figure.savefig(png, dpi=max(DPI, figure.dpi), metadata={"Software": None, **(metadata or {})})
+        figure.savefig(files["png"], format="png", dpi=max(DPI, figure.dpi), metadata={"Software": None, **own})
         # Reuse the PNG's layout. "none" would leave a placeholder engine, for which savefig draws the figure twice.
         figure.set_layout_engine(None)
-        figure.savefig(svg, metadata={"Date": None, "Creator": "simdist", **(metadata or {})})
-        figure.savefig(pdf, metadata={"CreationDate": None, "Creator": "simdist", **(metadata or {})})
-    return png, svg
+        figure.savefig(files["svg"], format="svg", metadata={"Date": None, "Creator": "simdist", **own})
+        figure.savefig(files["pdf"], format="pdf", metadata={"CreationDate": None, "Creator": "simdist", **own})
+    return {kind: file.getvalue() for kind, file in files.items()}
+
+
+def write_figure_files(files: Mapping[str, bytes], stem: Path) -> tuple[Path, Path]:
+    """Write the result of :func:`render_figure` as ``stem.png`` and so on, and return the PNG's and SVG's paths."""
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    paths = {kind: stem.with_name(f"{stem.name}.{kind}") for kind in files}
+    for kind, path in paths.items():
+        path.write_bytes(files[kind])
+    return paths["png"], paths["svg"]
+
+
+def save_figure(figure: Figure, stem: Path, metadata: Mapping[str, Any] | None = None) -> tuple[Path, Path]:
+    """Write ``stem.png``, ``stem.svg`` and ``stem.pdf``, and return the paths of the first two."""
+    return write_figure_files(render_figure(figure, metadata), stem)

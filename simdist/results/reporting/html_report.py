@@ -16,6 +16,7 @@ from typing import Any
 
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import RUNGS_FOLDER
+from simdist.machine.forked_call import map_on_two_cores
 from simdist.results.compare.assumptions import format_changes, list_shown_changes
 from simdist.results.compare.budgets import get_study_file
 from simdist.results.compare.comparison import Alternative, Comparison, compare
@@ -28,7 +29,7 @@ from simdist.results.compare.winners import winners_hold
 from simdist.results.config_diff import flatten_config
 from simdist.results.figures.comparison import SHARED_FIGURE, ReportFigure, draw_all, save_figure
 from simdist.results.figures.fastest_ranges import get_range_color
-from simdist.results.figures.style import assign_styles
+from simdist.results.figures.style import assign_styles, render_figure, write_figure_files
 from simdist.results.formats.markdown import escape_markdown
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.run_reader import Run
@@ -111,7 +112,7 @@ def write_report(
         claim_report_folder(folder)
         if used.rows:
             used.write(folder / "figures")
-        images = {drawn.name: embed_figure(drawn, folder / "figures") for drawn in figures if drawn.figure is not None}
+        images = embed_figures(figures, folder / "figures")
         _match_figure_files(figures, comparison, folder / "figures")
         texts = [f"{escape_markdown(table.title)}:\n\n{table.markdown()}\n" for table in build_tables(comparison, used)]
         (folder / "figures").mkdir(exist_ok=True)
@@ -273,14 +274,17 @@ def _to_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def embed_figure(drawn: ReportFigure, folder: Path) -> dict[str, str]:
-    """Save a figure and return its ``svg`` and ``pdf`` as data URLs, so that the page is self-contained."""
-    assert drawn.figure is not None
-    _, svg = save_figure(drawn.figure, folder / drawn.name)
-    return {
-        suffix: f"data:{kind};base64,{base64.b64encode(svg.with_suffix(f'.{suffix}').read_bytes()).decode('ascii')}"
-        for suffix, kind in (("svg", "image/svg+xml"), ("pdf", "application/pdf"))
-    }
+def embed_figures(figures: Sequence[ReportFigure], folder: Path) -> dict[str, dict[str, str]]:
+    """Save the drawn figures, and return their ``svg`` and ``pdf`` as data URLs by name, for a self-contained page."""
+    drawn = {one.name: one.figure for one in figures if one.figure is not None}
+    images = {}
+    for name, files in zip(drawn, map_on_two_cores(render_figure, [*drawn.values()]), strict=True):
+        write_figure_files(files, folder / name)
+        images[name] = {
+            suffix: f"data:{kind};base64,{base64.b64encode(files[suffix]).decode('ascii')}"
+            for suffix, kind in (("svg", "image/svg+xml"), ("pdf", "application/pdf"))
+        }
+    return images
 
 
 @cache

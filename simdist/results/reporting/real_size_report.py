@@ -15,7 +15,7 @@ from simdist.results.figures.print_width import drawing_for_width, fit_to_width
 from simdist.results.figures.real_size import assign_choice_styles, plot_real_size
 from simdist.results.figures.report_figure import ReportFigure
 from simdist.results.io.atomic import write_text_atomically
-from simdist.results.reporting.html_report import choose_report_folder, claim_report_folder, embed_figure
+from simdist.results.reporting.html_report import choose_report_folder, claim_report_folder, embed_figures
 from simdist.results.reporting.template_loader import load_template
 from simdist.results.summary_tables.base import Cell, Table, format_short, size_text
 from simdist.units import SECONDS_PER_DAY
@@ -67,7 +67,7 @@ def write_real_size_report(comparison: RealSizeComparison, folder: Path, figure_
         text = load_template("real_size.html.j2").render(
             comparison=comparison,
             drawn=drawn,
-            image=embed_figure(drawn, folder / "figures")["svg"],
+            image=embed_figures([drawn], folder / "figures")[drawn.name]["svg"],
             table=build_real_size_table(comparison),
             get_range_color=partial(get_range_color, styles=assign_choice_styles(comparison)),
         )

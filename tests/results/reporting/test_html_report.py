@@ -47,7 +47,7 @@ def test_the_former_report_function_writes_the_same_report(monkeypatch: pytest.M
 @pytest.fixture
 def unpainted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Figures are made, but not written, which takes most of the time."""
-    monkeypatch.setattr(reports, "embed_figure", lambda drawn, folder: {"svg": "", "pdf": ""})
+    monkeypatch.setattr(reports, "render_figure", lambda figure: dict.fromkeys(("png", "svg", "pdf"), b""))
 
 
 @pytest.mark.slow
