@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from functools import cached_property
 from numbers import Real
 from typing import Any, NamedTuple, TypeAlias
@@ -22,10 +22,20 @@ from simdist.network.max_min_fairness import Sharing
 from simdist.network.routing import RouteFinder, RoutingPolicy
 
 _LOOPBACK = Route((), 0.0)
-#: With their nodes, edges and policies. A search over bandwidths builds many networks with the same routes.
-_recent_finders = deque[tuple[object, RouteFinder]](maxlen=3)
 
 Index: TypeAlias = "npt.NDArray[np.intp]"
+
+
+class _Routing(NamedTuple):
+    """What networks share if they differ only in the rates of their links."""
+
+    finder: RouteFinder
+    by_hosts: dict[tuple[str, str], Route]
+    derived: dict[Hashable, Any]
+
+
+#: By all that decides the routes. A search over bandwidths builds many networks with the same ones.
+_recent_routings = deque[tuple[object, _Routing]](maxlen=4)
 
 
 class IntraHostLinks:
@@ -114,6 +124,7 @@ class Network:
             own NICs.
         first_window: initial slow-start window in bytes; infinite if slow start is disabled.
         parallel_connections: connections over which each transfer is spread.
+        route_results: a cache for results that follow from the routes, shared by networks that differ only in rates.
 
     Args:
         graph: directed edges with ``bandwidth`` (bit/s), ``latency`` (s), and optionally ``name`` and ``duplex``, which
@@ -169,12 +180,15 @@ class Network:
         self.parallel_connections = settings.parallel_connections or 1.0
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
         layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed  # a finder searches on demand
-        finder = next((finder for known, finder in tuple(_recent_finders) if known == layout), None)
-        if finder is None:
-            finder = RouteFinder(graph, link_of, routing, ecmp_seed)
-            _recent_finders.append((layout, finder))
-        self._paths = finder
-        self._routes: dict[tuple[str, str], Route] = {}  # by pair of hosts
+        limits = self._overhead, settings.window, self.parallel_connections, type(settings).window_over
+        key = layout, limits, self.hosts, self._inside.links, settings.host_latency
+        shared = next((shared for known, shared in tuple(_recent_routings) if known == key), None)
+        if shared is None:
+            shared = _Routing(RouteFinder(graph, link_of, routing, ecmp_seed), {}, {})
+            _recent_routings.append((key, shared))
+        self._paths = shared.finder
+        self._routes = shared.by_hosts
+        self.route_results = shared.derived
 
     @property
     def workers(self) -> int:

@@ -55,7 +55,10 @@ class RelaxedNetwork(Network):
             delayed = delays(source, target) if delays else route
             return Route(route.links, delayed.latency, delayed.word, route.window if has_windows else WindowLimit())
 
-        self._route = original.route if delays is None and has_windows else cache(relax)
+        keeps_routes = delays is None and has_windows
+        self._route = original.route if keeps_routes else cache(relax)
+        if not keeps_routes:
+            self.route_results = {} if delays else original.route_results.setdefault("without windows", {})
 
     def route(self, source: int, target: int) -> Route:
         return self._route(source, target)

@@ -46,7 +46,7 @@ class _Model(NamedTuple):
 
 
 class _Cluster(NamedTuple):
-    settings: object
+    settings: tuple[object, ...]
     simulator: StepSimulator
     shared: SharedResults
 
@@ -119,10 +119,12 @@ class SimulatorCache:
         return self._get_cluster(scenario).shared
 
     def _get_cluster(self, scenario: Scenario) -> _Cluster:
-        settings = scenario.mesh.shape, scenario.network, scenario.compute, scenario.overlap
+        settings = scenario.mesh.shape, scenario.overlap, scenario.network, scenario.compute
         cluster = next((known for known in self._clusters if known.settings == settings), None)
         if cluster is None:
-            shared = SharedResults()
+            # The task graphs of a mesh's steps depend only on the overlap policy.
+            alike = (known.shared.graphs for known in self._clusters if known.settings[:2] == settings[:2])
+            shared = SharedResults(next(alike, {}))
             simulator = build_step_simulator(scenario, shared=shared, shortcuts=self._shortcuts)
             cluster = _Cluster(settings, simulator, shared)
             self._clusters.append(cluster)

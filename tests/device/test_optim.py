@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @patch("simdist.optim.optimizer.is_check_due", lambda step: False)
 def count_waits(replicas, buckets):
-    """Return the reads of the third step, without the rare checks of the replicas, for blocks with matrices of three shapes."""
+    """Return the reads of the third step, without the rare checks of the replicas, for three shapes of matrix."""
     torch.manual_seed(0)
     shapes = [(32, 32), (32, 96), (96, 32)] * 3
     model = nn.Sequential(nn.Embedding(64, 32), *(nn.Linear(*shape) for shape in shapes), nn.Linear(32, 64))

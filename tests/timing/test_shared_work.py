@@ -10,12 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, StepOps
-from simdist.network import Star
+from simdist.network import Star, network, topology
 from simdist.runs.timing_builders import build_step_simulator, describe_routing
 from simdist.scenario.overrides import override
 from simdist.scenario.timing_config import Conditions
 from simdist.timing import step_time
 from simdist.timing.collectives.durations import CollectiveTimer
+from simdist.timing.collectives.pipelined_durations import StreamLoads
 from simdist.timing.compute.scheduler import ScalarScheduler, VectorizedScheduler
 from simdist.timing.graph.closed_form import ClosedFormEvaluator
 from simdist.timing.graph.uniform_closed_form import WorkersDifferError
@@ -104,6 +105,45 @@ def test_only_collectives_on_changed_links_are_timed_again(monkeypatch: pytest.M
     timed = record_calls(monkeypatch, CollectiveTimer, "_on_constant_links")
     assert describe(build_step_simulator(faster, shared=shared).simulate(STEP)) == expected
     assert [axis for axis, *_ in timed] == ["replicas"]
+
+
+SITES = {
+    "topology": "sites",
+    "site_size": 4,
+    "server_size": 2,
+    "latency": "30ms",
+    "window": 10_000,
+    "collectives": "nccl",
+}
+
+
+@pytest.mark.parametrize(
+    ("changes", "shares_routes"),
+    [
+        ({"network.bandwidth": 7e6}, True),
+        ({"compute.scale": 2}, True),
+        ({"network.latency": 0.01}, False),
+        ({"network.window": 1000}, False),
+        ({"network.parallel_connections": 4}, False),
+        ({"network.message_overhead": 0.01}, False),
+    ],
+    ids=str,
+)
+def test_a_network_after_a_similar_one_gives_the_times_of_the_first(changes, shares_routes, monkeypatch):
+    def forget_networks():
+        network._recent_routings.clear()
+        topology._recent_networks.clear()
+
+    first = override(ISLANDS, {"network": SITES, "compute": {"device": "h100"}})
+    second = override(first, changes)
+    forget_networks()
+    expected = describe(build_step_simulator(second).simulate(STEP))
+    forget_networks()
+    shared = SharedResults()
+    assert describe(build_step_simulator(first, shared=shared).simulate(STEP)) != expected
+    routed = record_calls(monkeypatch, StreamLoads, "__init__")
+    assert describe(build_step_simulator(second, shared=SharedResults(shared.graphs)).simulate(STEP)) == expected
+    assert (not routed) == shares_routes
 
 
 class SerializingStar(Star):

@@ -9,6 +9,7 @@ the closed-form evaluation and in the event simulation.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from functools import cached_property
 from itertools import chain, repeat
 
@@ -60,18 +61,34 @@ class StreamLoads:
         hop_link = np.fromiter(chain.from_iterable(route.links for route in routes), dtype=np.intp)
         keys, key_of_hop = np.unique(hop_group * links + hop_link, return_inverse=True)
         group, link = divmod(keys, links)
-        crossings = np.bincount(key_of_hop, times[hop_pair], len(keys)).astype(np.float64)
-        seconds = 8 / network.capacities[link]
+        self._group = group
+        self._link = link
+        self._crossings = np.bincount(key_of_hop, times[hop_pair], len(keys)).astype(np.float64)
+        self.links: list[Index] = np.split(link, np.searchsorted(group, np.arange(1, len(groups))))
+        self._apply_capacities(network)
+
+    def _apply_capacities(self, network: Network) -> None:
+        link = self._link
+        self._capacities = network.capacities[link]
+        seconds = 8 / self._capacities
 
         def slowest(values: Floats) -> Floats:
-            by_group = np.zeros(len(groups))
-            np.maximum.at(by_group, group, values)
+            by_group = np.zeros(len(self.links))
+            np.maximum.at(by_group, self._group, values)
             return by_group
 
-        self.links: list[Index] = np.split(link, np.searchsorted(group, np.arange(1, len(groups))))
-        self.alone = slowest(crossings * seconds)
-        self._near = slowest(crossings * np.where(network.long_distance_mask[link], 0.0, seconds))
-        self.together = slowest(np.bincount(link, crossings).astype(np.float64)[link] * seconds)
+        self.alone = slowest(self._crossings * seconds)
+        self._near = slowest(self._crossings * np.where(network.long_distance_mask[link], 0.0, seconds))
+        self.together = slowest(np.bincount(link, self._crossings).astype(np.float64)[link] * seconds)
+        vars(self).pop("_group_classes", None)
+
+    def with_capacities(self, network: Network) -> StreamLoads:
+        """Return the loads on a network with the same routes."""
+        if np.array_equal(network.capacities[self._link], self._capacities):
+            return self
+        other = copy(self)
+        other._apply_capacities(network)
+        return other
 
     @property
     def edge_latencies(self) -> Floats:
@@ -128,13 +145,14 @@ class StreamLoads:
 
 
 class StreamLoadCache:
-    """Cache of the link loads of fully pipelined collectives, shared by all payload sizes."""
+    """Cache of the link loads of fully pipelined collectives, shared by all payload sizes and link rates."""
 
     _MAX_CACHED = 64
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._cache: dict[tuple[Edges, bytes], StreamLoads] = {}
+        #: The latest loads on any network with these routes.
+        self._cache: dict[tuple[Edges, bytes], StreamLoads] = network.route_results.setdefault(StreamLoads, {})
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:
         """Return the link loads when every process group sends over the rank pairs ``edges``.
@@ -143,8 +161,9 @@ class StreamLoadCache:
         """
         index: npt.NDArray[np.intp] = np.asarray(groups, dtype=np.intp)
         key = edges, index.tobytes()
-        if key not in self._cache:
-            if len(self._cache) >= self._MAX_CACHED:
-                del self._cache[next(iter(self._cache))]
-            self._cache[key] = StreamLoads(self._network, index, edges)
-        return self._cache[key]
+        known = self._cache.pop(key, None)
+        if len(self._cache) >= self._MAX_CACHED:
+            del self._cache[next(iter(self._cache))]
+        loads = StreamLoads(self._network, index, edges) if known is None else known.with_capacities(self._network)
+        self._cache[key] = loads
+        return loads

@@ -6,9 +6,10 @@ Both the synchronous and the asynchronous simulation use it.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +21,9 @@ from simdist.timing.compute.roofline import ComputeModel
 from simdist.timing.graph.batch_shares import skip_micro_batches
 from simdist.timing.graph.tasks import GraphTask, StepGraph
 from simdist.timing.overlap import Overlap
+
+#: The latest result of :func:`_estimate_own_work` for each graph, with its model. Networks share their graphs.
+_durations: WeakKeyDictionary[StepGraph, tuple[ComputeModel, Floats]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, eq=False)
@@ -100,12 +104,20 @@ def time_tasks(
 
 
 def _estimate_durations(step: StepOps, graph: StepGraph, compute: ComputeModel, kernels: Mapping[int, float]) -> Floats:
+    known = _durations.get(graph)
+    if known is None or known[0] != compute:
+        known = _durations[graph] = compute, _estimate_own_work(step, graph, compute, kernels)
+    seconds = known[1].copy()
+    seconds[list(kernels)] = list(kernels.values())
+    return seconds
+
+
+def _estimate_own_work(step: StepOps, graph: StepGraph, compute: ComputeModel, kernels: Collection[int]) -> Floats:
+    """Return the durations that do not depend on the network, and zero for the ``kernels`` of collectives."""
     op_seconds = compute.step_seconds(step)
     seconds = np.zeros(len(graph.tasks))
     for number, task in enumerate(graph.tasks):
-        if number in kernels:
-            seconds[number] = kernels[number]
-        elif task.computes:
+        if task.computes and number not in kernels:
             durations = [op_seconds[place] for place in task.places]
             seconds[number] = (
                 _share_seconds(task, math.fsum(durations), compute) if durations else compute.coding_seconds(task.ops)
