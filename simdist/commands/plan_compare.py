@@ -38,6 +38,7 @@ from simdist.machine.terminal import print_notice
 from simdist.planner.candidates import BASELINE, LABELS
 from simdist.planner.core import RunEstimate
 from simdist.planner.crossover import Crossover, find_crossover, find_margin
+from simdist.planner.headline import compare_with_one_site, state_fastest
 from simdist.planner.latency_curves import start_latency_curves
 from simdist.planner.lazy_fields import replace_lazily
 from simdist.planner.memory_fit import rank_fit
@@ -57,7 +58,6 @@ from simdist.planner.retiming import find_slow_link, find_slowest_rate
 from simdist.planner.site_selection import has_unequal_sites
 from simdist.results.compare.comparison import compare
 from simdist.results.compare.conditions import summarize_differences
-from simdist.results.compare.labels import join_labels
 from simdist.results.compare.margins import export_margin
 from simdist.results.io.atomic import write_text_atomically
 from simdist.results.io.output_folder import claim_folder, create_unique_folder
@@ -258,12 +258,12 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
     time = describe_time(distributed.plan, tokens)
     name = distributed.candidate.label + _describe_batch(distributed, ranking)
     if (factor := distributed.break_even_token_factor) is None:
-        lines = [f"Fastest: {name}, {time}."]
-    elif best is alone:
-        lead = f"Fastest: one site alone. The best method across sites has {factor:.3g}x its throughput."
-        lines = [lead, f"{name}: {time}."]
+        lines = [f"{name}, {time}."]
     else:
-        lines = [f"Fastest: {name}, with {factor:.3g}x the throughput of one site alone.", f"  {time}."]
+        lines = [
+            compare_with_one_site(name, factor, best is alone),
+            f"{name}: {time}." if best is alone else f"  {time}.",
+        ]
     if options := format_options(distributed.settings):
         lines.append(f"  {options}")
     if best is distributed and best.plan.utilisation < _MIN_USEFUL_UTILIZATION:
@@ -285,11 +285,10 @@ def _describe_winner(ranking: Ranking, tokens: float | None, names: Sequence[str
             f"Fastest: {without}, with {factor * subset.unhelpful.speedup:.3g}x the throughput of one site alone.",
             f"  {describe_time(subset.plan, tokens)}.",
             f"  {format_options({**distributed.candidate.settings, **subset.settings})}",
-            f"Of all sites or one, as in the table:{lines[0].removeprefix('Fastest:')}",
+            f"Of all sites or one, as in the table: {lines[0]}",
             *lines[1:],
         ]
-    if len(ranking.tied) > 1:
-        lines[0:1] = _describe_tie(ranking, lines[0])
+    lines[0:1] = state_fastest(lines[0], [method.candidate.label for method in ranking.tied])
     return [*lines, *describe_unhelpful_sites(ranking.scenario, subset, names, tokens)]
 
 
@@ -306,13 +305,6 @@ def _describe_baseline(ranking: Ranking, tokens: float | None) -> list[str]:
         lines.append("AdamW across sites:")
     analyzed = replace_lazily(row.plan, bottleneck=row.bottleneck)
     return [*lines, *(f"  {line}" for line in describe_bottleneck(analyzed))]
-
-
-def _describe_tie(ranking: Ranking, lead: str) -> list[str]:
-    """Return the lines that replace the ``lead`` about a single winner."""
-    names = ["one site alone" if method is ranking.one_site else method.candidate.label for method in ranking.tied]
-    tie = f"Fastest: a tie of {join_labels(names)}. Their order is within the error of the estimate."
-    return [tie, f"First by the estimate:{lead.removeprefix('Fastest:')}"]
 
 
 def _describe_crossover(ranking: Ranking, crossover: Crossover | None) -> list[str]:

@@ -6,15 +6,19 @@ have a better layout on the new link, so the full ranking follows, and is the re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from simdist.errors import InputError
 from simdist.files.import_trust import block_scenario_imports
 from simdist.machine.forked_call import start_forked
 from simdist.machine.terminal import print_notice
 from simdist.planner.cache_entries import build_key, is_cache_enabled, parse_steps, read_entry, write_entry
+from simdist.planner.headline import ONE_SITE, compare_with_one_site, state_fastest
+from simdist.planner.step_range import could_tie
+from simdist.results.io.step_columns import STEP_TIME_COLUMNS
 from simdist.runs.replay.core import replay
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.site_specs import parse_link
@@ -24,6 +28,12 @@ from simdist.units import format_time
 
 if TYPE_CHECKING:
     from simdist.planner.core import RunEstimate
+
+
+class _RowSettings(Conditions):
+    """The part of a row's scenario that its times and their range depend on."""
+
+    accumulate: int
 
 
 class QuickAnswer:
@@ -57,32 +67,59 @@ class QuickAnswer:
 
         stored = []
         for label, estimate in rows:
-            conditions = Conditions(
-                **{section: getattr(estimate.scenario, section) for section in Conditions.model_fields}
-            )
+            conditions = _RowSettings(**{key: getattr(estimate.scenario, key) for key in _RowSettings.model_fields})
             key = find_recording_key(estimate.scenario)
-            stored.append([label, key, conditions.to_dict(), estimate.global_batch])
+            stored.append([label, key, conditions.to_dict(), estimate.global_batch, dict(estimate.busy)])
         if self._key is not None and stored and all(key for _, key, *_ in stored):
             write_entry(self._key, {"link": self._link, "rows": stored})
 
 
+class _Row(NamedTuple):
+    """A method's times on the new link, with the attributes of :class:`simdist.planner.step_range.TimedEstimate`."""
+
+    label: str
+    scenario: _RowSettings
+    step_seconds: float
+    split: Mapping[str, float]
+    busy: Mapping[str, float]
+    global_batch: int
+
+    @property
+    def throughput(self) -> float:
+        return self.global_batch / self.step_seconds
+
+
 def _print_ranking(earlier: dict[str, Any], link: str | None) -> bool:
     """Print the rows of an earlier ranking in their order on ``link``, unless one of their recordings is gone."""
-    timed = []
-    for label, key, settings, batch in earlier["rows"]:
+    rows = []
+    for label, key, settings, batch, busy in earlier["rows"]:
         recording = read_entry(key, lambda data: parse_steps(data["steps"]))
         if recording is None:
             return False
         try:
             with block_scenario_imports():  # an entry is data
-                conditions = override(Conditions.model_validate(settings), parse_link(link))
-                seconds = replay(recording, conditions, shortcuts=True).step_seconds
+                conditions = override(_RowSettings.model_validate(settings), parse_link(link))
+                replayed = replay(recording, conditions, shortcuts=True)
         except InputError:  # the full ranking reports it
             return False
-        timed.append((seconds / batch, label, format_time(float(f"{seconds:.3g}"))))
-    timed.sort(key=lambda row: row[0])
-    least, winner, _ = timed[0]
-    lines = [f"Fastest in the layouts that were chosen for {earlier['link']}: {winner}. The full ranking follows."]
-    lines += [f"  {label}: {step} per step, {least / cost:.3g}x its throughput" for cost, label, step in timed]
-    print_notice("\n".join(lines))
+        split = {name: fmean(replayed.columns[name]) for name in STEP_TIME_COLUMNS}
+        rows.append(_Row(label, conditions, replayed.step_seconds, split, busy, batch))
+    rows.sort(key=lambda row: -row.throughput)
+    closing = f"These rows keep the layouts that were chosen for {earlier['link']}. The full ranking follows."
+    print_notice("\n".join([*_describe_rows(rows, f" at {link}"), closing]))
     return True
+
+
+def _describe_rows(rows: Sequence[_Row], where: str) -> list[str]:
+    """Return the headline and a line for each of ``rows``, which are in order of throughput."""
+    first, *others = rows
+    alone = next((row for row in rows if row.label == ONE_SITE), None)
+    leader = f"{first.label}."
+    if alone is not None and others:
+        across = others[0] if first is alone else first
+        leader = compare_with_one_site(across.label, across.throughput / alone.throughput, first is alone)
+    lines = state_fastest(leader, [first.label, *(row.label for row in others if could_tie(first, row))], where)
+    for row in rows:
+        ratio = "" if alone is None else f", {row.throughput / alone.throughput:.3g}x the throughput of one site"
+        lines.append(f"  {row.label}: {format_time(float(f'{row.step_seconds:.3g}'))} per step{ratio}")
+    return lines

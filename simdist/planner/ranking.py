@@ -27,6 +27,7 @@ from simdist.planner.candidates import (
 from simdist.planner.candidates import OWN_METHOD as OWN_METHOD
 from simdist.planner.core import RunEstimate, SimulatorCache, estimate_step_seconds, plan
 from simdist.planner.equal_rows import EqualPlanner
+from simdist.planner.headline import ONE_SITE as ONE_SITE
 from simdist.planner.layout_search import SEARCH_CACHE_SIZE, LayoutSearch
 from simdist.planner.lazy_fields import Deferred, LazyField, replace_lazily
 from simdist.planner.memory_fit import MemoryFit
@@ -54,8 +55,6 @@ from simdist.scenario.overrides import override
 from simdist.timing.shared_results import SharedResults
 
 DEFAULT_UTILIZATION = 0.8
-#: Label of the baseline on one site alone.
-ONE_SITE = "AdamW, one site"
 #: Multiples of the cluster's bandwidth at which the utilization is estimated.
 CURVE_FACTORS = tuple(10.0 ** (half / 2) for half in range(-4, 5))
 #: The approximate ratio of a ranking's total replays to the replays of its plans alone.

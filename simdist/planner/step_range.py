@@ -10,20 +10,26 @@ The range assumes that the network's bandwidth and latency are right for the use
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
+from simdist.scenario.timing_config import HasTimingConfig
 from simdist.timing.compute.roofline import PASSES
 from simdist.timing.compute.uncertainty import COMMUNICATION_MARGIN, GIVEN_MFU, find_compute_range
 
-if TYPE_CHECKING:
-    from simdist.scenario import Scenario
+
+class PlannedSettings(HasTimingConfig, Protocol):
+    """The settings of a scenario that determine the range."""
+
+    @property
+    def accumulate(self) -> int:
+        """The micro-batches of a step."""
 
 
 class TimedEstimate(Protocol):
     """The part of :class:`simdist.planner.core.RunEstimate` that determines the range."""
 
     @property
-    def scenario(self) -> Scenario:
+    def scenario(self) -> PlannedSettings:
         """The planned settings."""
 
     @property
@@ -92,12 +98,12 @@ def could_tie(leader: TimedEstimate, other: TimedEstimate) -> bool:
     return False
 
 
-def spans_servers(scenario: Scenario) -> bool:
+def spans_servers(scenario: HasTimingConfig) -> bool:
     """Return whether a tensor-parallel group is larger than a server."""
     return scenario.mesh.tensor > get_server_size(scenario)
 
 
-def get_server_size(scenario: Scenario) -> int:
+def get_server_size(scenario: HasTimingConfig) -> int:
     """Return the GPUs of a server, or the usual 8 if the topology has no servers."""
     return getattr(scenario.network, "server_size", None) or 8
 

@@ -11,14 +11,21 @@ import pytest
 from simdist.commands import plan_quick_answer
 from simdist.commands.plan_quick_answer import QuickAnswer
 from simdist.planner.core import plan
+from simdist.planner.headline import ONE_SITE
 from simdist.planner.model_scenarios import build_plan_scenarios
 from simdist.planner.recording_cache import caching_recordings, find_recording_key
+from simdist.planner.step_range import could_tie
 from simdist.runs.site_options import SiteOptions
 from simdist.runs.sites import SiteLayout
 from simdist.units import format_time
 
 SMALL = {"workload.depth": 2, "workload.vocabulary": 512, "workload.context": 64}
-METHODS = {"AdamW": {}, "large batch": {"accumulate": 8}, "DiLoCo": {"schedule": {"name": "diloco", "every": 4}}}
+METHODS = {
+    ONE_SITE: {},
+    "large batch": {"accumulate": 8},
+    "larger batch": {"accumulate": 9},
+    "DiLoCo": {"schedule": {"name": "diloco", "every": 4}},
+}
 FIRST = "100Gbit/s,1us"
 SECOND = "30Mbit/s,5ms"
 
@@ -53,13 +60,18 @@ def test_another_link_gets_the_order_and_times_of_fresh_plans_without_torch(reco
     )
     printed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stderr
     fresh = sorted(plan_rows(SECOND), key=lambda row: row[1].count_days(1))
-    least = fresh[0][1].count_days(1)
+    alone = dict(fresh)[ONE_SITE].count_days(1)
     expected = [
-        (label, format_time(float(f"{one.step_seconds:.3g}")), f"{least / one.count_days(1):.3g}")
+        (label, format_time(float(f"{one.step_seconds:.3g}")), f"{alone / one.count_days(1):.3g}")
         for label, one in fresh
     ]
     assert re.findall(r"  (.*): (\S+) per step, (\S+)x", printed) == expected
-    assert f"{FIRST}: {fresh[0][0]}." in printed
+    tie, leader, *_ = printed.splitlines()
+    assert f"Fastest at {SECOND}: a tie" in tie
+    assert [label for label, one in fresh if could_tie(fresh[0][1], one)] == [
+        label for label, _ in fresh if label in tie
+    ]
+    assert f"{fresh[0][0]}, with {expected[0][2]}x" in leader
 
 
 def test_only_the_same_question_with_all_of_its_recordings_is_answered(recordings, monkeypatch):
