@@ -12,7 +12,7 @@ from itertools import product
 from typing import Any
 
 import simdist
-from analysis.findings.step_times import list_rates
+from analysis.findings.step_times import OVERLAP, list_rates
 from simdist.planner.core import RunEstimate
 from simdist.planner.retiming import retime_step, scale_slow_links
 from simdist.runs.replay.bandwidth_curve import BandwidthCurve
@@ -56,7 +56,7 @@ def plan_arms(
             yield _describe_plan(name, label, plan, accumulate) | {"step_seconds": plan.step_seconds / accumulate}
         for label, latency in product(labels, LATENCIES[:1] if quick else LATENCIES):
             link = f"{_PLANNED_RATE:.0f}bit/s,{latency}"
-            plan = simdist.plan(name, {**arms[label], **common, **_CONNECTIONS}, sites=2, link=link)
+            plan = simdist.plan(name, {**arms[label], **common, **_CONNECTIONS, "overlap": OVERLAP}, sites=2, link=link)
             accumulate = plan.scenario.accumulate
             curve = BandwidthCurve(partial(_retime_step, plan), {_PLANNED_RATE: plan.step_seconds})
             for rate, seconds in curve.tabulate(RATES).items():

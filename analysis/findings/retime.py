@@ -23,7 +23,7 @@ from analysis.findings.intervals.training import replace_rows
 from analysis.findings.recipes import design as recipes
 from analysis.findings.recipes import outcomes
 from analysis.findings.recompute import HERE
-from analysis.findings.step_times import add_times, list_rates, measure_methods
+from analysis.findings.step_times import OVERLAP, add_times, list_rates, measure_methods
 from scenarios import bandwidth_vs_convergence, token_budget_study
 from simdist import Scenario, StudySettings, Sweep
 from simdist.planner.one_site_run import is_exact, plan_one_site
@@ -34,7 +34,7 @@ _RATES = list_rates(1e6, 1e10)
 
 def apply_schedule(study: StudySettings | Sweep) -> dict[str, Scenario]:
     """Return the scenario of each of a study's methods, with the schedule under which all are timed."""
-    base = override(study.base, {"overlap": "dataflow", "mesh.one_hop": study.base.mesh.replicas == 2})
+    base = override(study.base, {"overlap": OVERLAP, "mesh.one_hop": study.base.mesh.replicas == 2})
     return {label: override(base, changes) for label, changes in study.methods.items()}
 
 

@@ -5,7 +5,7 @@ from functools import partial
 import lightning
 import torch.distributed as dist
 import transformers
-from accelerate import Accelerator
+from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin, ParallelismConfig
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -20,7 +20,22 @@ from tests.optim.trainer_checks import (
 )
 
 
-def train_in_trainer(folder, resumes, method="recipe"):
+def select_hsdp(trainer):
+    """Set what a configuration with two replicas of two shards sets on GPUs. Accelerate does not do so on CPUs."""
+    state = trainer.accelerator.state
+    state.distributed_type = DistributedType.FSDP
+    state.fsdp_plugin = FullyShardedDataParallelPlugin(
+        fsdp_version=2,
+        auto_wrap_policy="transformer_based_wrap",
+        cpu_ram_efficient_loading=False,
+        state_dict_type="SHARDED_STATE_DICT",
+    )
+    state.parallelism_config = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
+    state.device_mesh = state.parallelism_config.get_device_mesh("cpu")
+    trainer.is_fsdp_enabled = True
+
+
+def train_in_trainer(folder, resumes, method="recipe", shards=1):
     losses = []
 
     def record_loss(output, labels, num_items_in_batch):
@@ -44,6 +59,8 @@ def train_in_trainer(folder, resumes, method="recipe"):
     trainer = load_snippet("OrthDionTrainer", method)(
         make_llama(), arguments, train_dataset=examples, compute_loss_func=record_loss
     )
+    if shards > 1:
+        select_hsdp(trainer)
     trainer.train(str(folder / f"checkpoint-{SAVED_STEP}") if resumes else None)
     return losses
 
@@ -103,4 +120,6 @@ TRAINERS = {
     "accelerate": train_in_accelerate,
     "lightning": train_in_lightning,
     "transformers with muloco": partial(train_in_trainer, method="muloco"),
+    "transformers under HSDP": partial(train_in_trainer, shards=2),
+    "transformers with muloco under HSDP": partial(train_in_trainer, method="muloco", shards=2),
 }

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 DDP_TRAINERS = dict.fromkeys(["transformers", "accelerate", "lightning"], "recipe") | {
     "transformers with muloco": "muloco"
 }
+HSDP_TRAINERS = {"transformers under HSDP": "recipe", "transformers with muloco under HSDP": "muloco"}
 #: What a trainer sends in a step for its own metrics and checkpoints.
 TRAINERS_OWN_BYTES = 100
 
@@ -55,6 +56,20 @@ def test_trainer_that_wraps_the_model_in_ddp(ddp_ranks, name, tmp_path):
     run = run_scenario(tmp_path, DDP_TRAINERS[name], make_llama, 1)
     check_trainer(ddp_ranks, name, run)
     losses = torch.tensor([found[name][0]["losses"] for found in ddp_ranks]).mean(0)
+    assert losses.tolist() == pytest.approx(run.steps.train_loss.tolist(), rel=1e-4)
+
+
+@pytest.fixture(scope="module")
+def hsdp_ranks(tmp_path_factory):
+    return train_on_ranks(tmp_path_factory.mktemp("trainers"), 4, "ddp_trainers", *HSDP_TRAINERS)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", HSDP_TRAINERS)
+def test_trainer_that_shards_the_model_after_the_optimizer_is_built(hsdp_ranks, name, tmp_path):
+    run = run_scenario(tmp_path, HSDP_TRAINERS[name], make_llama, 2)
+    check_trainer(hsdp_ranks, name, run)
+    losses = torch.tensor([found[name][0]["losses"] for found in hsdp_ranks]).mean(0)
     assert losses.tolist() == pytest.approx(run.steps.train_loss.tolist(), rel=1e-4)
 
 
