@@ -35,7 +35,7 @@ def list_capacities() -> list[Capacity]:
     name = f"the node {ray.util.get_node_ip_address()}"
     capacities = [Capacity(node, name, machine_memory())]
     if (gpus := ray.get_gpu_ids()) and torch.cuda.is_available():
-        size = torch.cuda.get_device_properties(0).total_memory
+        size = torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory
         capacities.append(Capacity(f"{node}/{gpus[0]}", f"GPU {gpus[0]} of {name}", size))
     return capacities
 

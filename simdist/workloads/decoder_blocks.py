@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -99,7 +99,35 @@ def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     # The only fused kernel for float32 needs a key head for each query head.
     k = k.unsqueeze(-3).expand_as(q).flatten(-4, -3)
     v = v.unsqueeze(-3).expand_as(q).flatten(-4, -3)
-    return F.scaled_dot_product_attention(q.flatten(-4, -3), k, v, is_causal=True).reshape(q.shape)
+    return _attend_heads(q.flatten(-4, -3), k, v).reshape(q.shape)
+
+
+def _attend_heads(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    """Run the fused kernel on tensors of shape ``[batch, heads, context, head_dim]``."""
+    if any(map(torch._C._functorch.is_batchedtensor, (q, k, v))):
+        attended: Tensor = _FoldedAttention.apply(q, k, v)  # type: ignore[no-untyped-call]
+        return attended
+    return F.scaled_dot_product_attention(q, k, v, is_causal=True)
+
+
+class _FoldedAttention(torch.autograd.Function):
+    """Fused attention under ``vmap``, with the mapped dimension folded into the batch.
+
+    Under ``vmap``, the kernel does not see that its inputs need gradients, and so drops the log-sum-exp that its
+    backward pass needs (pytorch/pytorch#191085). A ``vmap`` rule gets the underlying tensors, which autograd tracks.
+    """
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: Any, output: Any) -> None:
+        """Save nothing. torch requires this method of every function that ``vmap`` transforms."""
+
+    @staticmethod
+    def vmap(info: Any, in_dims: tuple[int | None, ...], *inputs: Tensor) -> tuple[Tensor, int]:
+        stacked = (
+            x.expand(info.batch_size, *x.shape) if dim is None else x.movedim(dim, 0)
+            for x, dim in zip(inputs, in_dims, strict=True)
+        )
+        return _attend_heads(*(x.flatten(0, 1) for x in stacked)).unflatten(0, (info.batch_size, -1)), 0
 
 
 def select_params(params: Params, prefix: str) -> Params:

@@ -1,6 +1,11 @@
 """The scenarios of the device tests, as changes to BASE. They come from the registries, so they include new methods."""
 
-from itertools import zip_longest
+from copy import deepcopy
+from functools import reduce
+from itertools import chain, zip_longest
+from operator import getitem
+from types import UnionType
+from typing import Literal, Union, get_args, get_origin
 
 from simdist.aggregation.aggregation import compressions
 from simdist.aggregation.attacks import attacks
@@ -111,6 +116,40 @@ METHODS = {
     },
     "mixed precision": {"precision": {"param_dtype": "bfloat16", "output_dtype": "float32"}},
 }
+
+
+def _list_choices(annotation):
+    """Return the values of a setting that is a flag or a choice of literals."""
+    if annotation is bool:
+        return [False, True]
+    if get_origin(annotation) is Literal:
+        return list(get_args(annotation))
+    is_union = get_origin(annotation) in (Union, UnionType)
+    return [choice for member in get_args(annotation) for choice in _list_choices(member)] if is_union else []
+
+
+def _vary_choices(kind, registry, *path):
+    """Yield a case for each choice of a method's setting other than its default. ``path`` leads to the method."""
+    for name in _list_built_in(registry):
+        for key, field in registry.get(name).model_fields.items():
+            for choice in _list_choices(field.annotation):
+                if choice != field.default and key != "name":
+                    case = deepcopy(METHODS[f"{kind} {name}"])
+                    section = reduce(getitem, path[:-1], case)
+                    method = section[path[-1]]
+                    section[path[-1]] = {**(method if isinstance(method, dict) else {"name": name}), key: choice}
+                    yield f"{kind} {name} {key}={choice}", case
+
+
+CHOICES = dict(
+    chain(
+        _vary_choices("optimizer", optimizers, "optimizer"),
+        _vary_choices("codec", codecs, "wire", "grads"),
+        _vary_choices("schedule", schedules, "schedule"),
+        _vary_choices("compression", compressions, "compression", "replicas"),
+        _vary_choices("attack", attacks, "attack"),
+    )
+)
 
 #: To save time, each run on Ray covers both an optimizer and a codec.
 RAY_METHODS = {

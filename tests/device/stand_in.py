@@ -1,8 +1,9 @@
 """A stand-in for a GPU, which computes with the CPU's kernels and rejects mixed devices as CUDA does.
 
 It also rejects CPU generators, ``Tensor.numpy()``, indexing of uint16 to uint64 tensors and, if deterministic
-algorithms are required, some operators that have none on CUDA. It does not reproduce CUDA's rounding, memory, speed or
-random streams, and it has no ``torch.cuda`` functions, fused attention, LSTM cells or sparse tensors.
+algorithms are required, some operators that have none on CUDA. Attention under ``vmap`` fails, as its backward pass
+does on CUDA. It does not reproduce CUDA's rounding, memory, speed or random streams, and it has no ``torch.cuda``
+functions, fused kernels, LSTM cells or sparse tensors.
 
 A backend cannot be unregistered, so call :func:`install` only in a process that serves the device tests alone.
 """
@@ -12,6 +13,7 @@ import hashlib
 import os
 import subprocess
 import types
+import warnings
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -70,9 +72,19 @@ def _make_device_module():
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: torch.set_rng_state(state),
+        synchronize=lambda: None,
+        reset_peak_memory_stats=lambda: None,
+        max_memory_allocated=lambda: 0,
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
     )
     return module
+
+
+def _reject_mapped_attention(*args, **kwargs):
+    raise RuntimeError("LSE is not correctly aligned: under vmap, the device keeps no log-sum-exp")
+
+
+_OVERRIDES = torch.library.Library("aten", "IMPL")
 
 
 def install():
@@ -82,6 +94,9 @@ def install():
     torch.utils.rename_privateuse1_backend(NAME)
     torch._register_device_module(NAME, _make_device_module())
     _load_library().register_backend()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns that a kernel is replaced
+        _OVERRIDES.impl("scaled_dot_product_attention", _reject_mapped_attention, "FuncTorchVmapMode")
     builders.select_device = lambda scenario: torch.device(scenario.engine.device.replace("cuda", NAME))
 
 

@@ -5,7 +5,8 @@ from functools import cache
 import pytest
 
 from simdist.commands.method_template import render_method
-from tests.device.cases import METHODS, SCHEDULES, TORCH_OPTIMIZERS, is_uniform
+from simdist.errors import InputError
+from tests.device.cases import CHOICES, METHODS, SCHEDULES, TORCH_OPTIMIZERS, is_uniform
 from tests.device.training import resume, train
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,24 @@ def test_method_matches_cpu_and_resumes_exactly(on_device, on_cpu, tmp_path, nam
     whole = on_device(train, METHODS[name], tmp_path / "run", name=engine)
     whole.assert_close(on_cpu(name))
     assert on_device(resume, tmp_path / "run") == whole
+
+
+def train_or_refuse(changes, **engine):
+    try:
+        return train(changes, **engine)
+    except InputError as error:
+        return str(error)
+
+
+@pytest.mark.exhaustive(keep=["^optimizer orth_dion right_factor"])
+@pytest.mark.parametrize("name", CHOICES)
+def test_each_choice_of_a_setting_matches_cpu(on_device, name):
+    expected = on_device(train_or_refuse, CHOICES[name], device="cpu")
+    found = on_device(train_or_refuse, CHOICES[name])
+    if isinstance(expected, str):  # the choice needs other settings
+        assert found == expected
+    else:
+        found.assert_close(expected)
 
 
 @pytest.mark.limit(3)

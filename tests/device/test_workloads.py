@@ -76,6 +76,16 @@ def test_the_decoder_fuses_attention_only_on_the_device(on_device, engine):
     assert (is_fused, is_fused_on_cpu) == (True, False)
 
 
+def attend_under_vmap():
+    x = torch.ones(2, 1, 1, 4, 8, device=get_device(), requires_grad=True)
+    torch.func.vmap(torch.nn.functional.scaled_dot_product_attention)(x, x, x).sum().backward()
+
+
+def test_the_device_rejects_attention_under_vmap(needs_stand_in, on_device):
+    with pytest.raises(RuntimeError, match="LSE"):
+        on_device(attend_under_vmap)
+
+
 def describe_device_choices():
     x = torch.ones(1, device=get_device())
     return [(select_product_dtype(y), scale_budget(1, y)) for y in (x, x.double(), x.bfloat16(), x.cpu())]

@@ -10,6 +10,7 @@ import torch
 from simdist.errors import InputError
 from simdist.ray import placement, tasks
 from simdist.ray.autoscaler import ClusterGrowth
+from simdist.ray.gpu_selection import select_assigned_gpu
 from simdist.runs.builders import assign_actor_blocks
 from simdist.runs.preparation import prepare_run
 from simdist.scenario import Scenario
@@ -83,3 +84,17 @@ def test_the_gpu_shares_of_sweep_points_pack(describe):
 def test_a_sweep_point_requests_a_whole_gpu_while_there_is_none(describe):
     describe(HEAD, CPU=100, GPU=2)
     assert tasks._gpu_share(JOB, 3) == 1
+
+
+@pytest.mark.parametrize(
+    ("visible", "count", "assigned", "selected"),
+    [("", 4, [2], [2]), ("4,6,7", 3, ["6"], [1]), ("6", 1, ["6"], []), ("", 4, [], [])],
+)
+def test_a_process_selects_the_gpu_that_ray_has_assigned(monkeypatch, visible, count, assigned, selected):
+    calls = []
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: count)
+    monkeypatch.setattr("torch.cuda.set_device", calls.append)
+    monkeypatch.setattr("ray.get_gpu_ids", lambda: assigned)
+    select_assigned_gpu()
+    assert calls == selected

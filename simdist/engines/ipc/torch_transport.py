@@ -10,8 +10,9 @@ There is no default process group, so users' code sees ``torch.distributed`` as 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from itertools import chain, zip_longest
 from typing import Any, Literal
 
@@ -35,6 +36,11 @@ STALL_SECONDS = 60
 #: Bytes of one piece for each peer together. They take STALL_SECONDS on a link of about 1 Mbit/s.
 _ROUND_BYTES = 2**23
 _MIN_PIECE_BYTES = 2**17
+_REMEDIES = {
+    "gloo": "open them in the firewall, or open a range and set engine.ports=20000-20099",
+    "nccl": "open them in the firewall, and name the interface in NCCL_SOCKET_IFNAME for each node's `ray start`. "
+    "NCCL_DEBUG=INFO shows the cause",
+}
 _INTEGERS = TensorSpec((2,), torch.int64, CPU)
 
 
@@ -73,8 +79,7 @@ class TorchExchange(Exchange):
         except RuntimeError as error:
             raise PeerUnreachableError(
                 f"engine.transport: {backend} cannot connect actor {self.me} on {hosts[self.me]} to the others "
-                f"({_summarize_error(error)}). Expected nodes that reach each other on all ports: open them in the "
-                "firewall, or open a range and set engine.ports=20000-20099"
+                f"({_summarize_error(error)}). Expected nodes that reach each other on all ports: {_REMEDIES[backend]}"
             ) from error
 
     def _share_port(self) -> tuple[socket.socket | None, int]:
@@ -147,19 +152,26 @@ class TorchExchange(Exchange):
 
     def _start_transfers(
         self, sends: Mapping[int, Sequence[Tensor]], receives: Mapping[int, Sequence[Tensor]]
-    ) -> list[tuple[int | None, Any]]:
-        """Start all transfers, and return each peer with a handle, in the order in which they should end."""
-        batched = self._batched and any([*sends.values(), *receives.values()])
-        if batched:
-            self._group._start_coalescing(self._device)
+    ) -> Iterable[tuple[int | None, Any]]:
+        """Return each transfer's peer and handle, in the order in which they should end.
+
+        Batches start only as the result is iterated, because NCCL measures a timeout from the start of a batch.
+        """
         queues = [
-            [(block, start([piece], block, 0)) for piece in pieces]
+            [(block, partial(start, [piece], block, 0)) for piece in pieces]
             for start, messages in ((self._group.recv, receives), (self._group.send, sends))
             for block, pieces in messages.items()
         ]
-        if batched:
-            return [(None, self._group._end_coalescing(self._device))]
-        return list(filter(None, chain.from_iterable(zip_longest(*queues))))
+        rounds = [list(filter(None, transfers)) for transfers in zip_longest(*queues)]
+        if self._batched:
+            return ((None, self._start_batch(start for _, start in transfers)) for transfers in rounds)
+        return [(block, start()) for block, start in chain.from_iterable(rounds)]
+
+    def _start_batch(self, starts: Iterable[Callable[[], Any]]) -> Any:
+        self._group._start_coalescing(self._device)
+        for start in starts:
+            start()
+        return self._group._end_coalescing(self._device)
 
 
 def _create_gloo(store: Any, rank: int, hosts: Sequence[str], timeout: timedelta) -> tuple[Any, Any]:

@@ -1,6 +1,7 @@
 """The gloo transport between blocks, which run as threads."""
 
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 import torch
@@ -86,15 +87,31 @@ def test_a_stalled_transfer_names_its_peer(monkeypatch):
     assert f"actor 1 on {HERE}" in str(error)
 
 
-def test_a_backend_that_cannot_connect_names_the_setting(monkeypatch):
+def test_a_batch_starts_when_the_previous_one_has_ended():
+    """NCCL measures its timeout from the start of a batch, so a batch holds one piece for each peer."""
+    exchange = TorchExchange.__new__(TorchExchange)
+    group = mock.Mock()
+    vars(exchange).update(_group=group, _batched=True, _device="gpu")
+    batches = []
+    for _ in exchange._start_transfers({1: ["a", "b"]}, {1: ["c"], 2: ["d"]}):
+        batches.append([(name, *args) for name, args, _ in group.mock_calls])
+        group.reset_mock()
+    first = [("recv", ["c"], 1, 0), ("recv", ["d"], 2, 0), ("send", ["a"], 1, 0)]
+    second = [("send", ["b"], 1, 0)]
+    assert batches == [[("_start_coalescing", "gpu"), *calls, ("_end_coalescing", "gpu")] for calls in (first, second)]
+
+
+@pytest.mark.parametrize(("backend", "remedy"), [("gloo", "engine.ports"), ("nccl", "NCCL_SOCKET_IFNAME")])
+def test_a_backend_that_cannot_connect_names_the_setting(monkeypatch, backend, remedy):
     def fail(*arguments):
         raise RuntimeError("[pair.cc:1] timed out\nmore")
 
-    monkeypatch.setitem(torch_transport._CREATORS, "gloo", fail)
+    monkeypatch.setitem(torch_transport._CREATORS, backend, fail)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
     monkeypatch.setattr(TorchExchange, "_share_port", lambda self: (None, 0))
     monkeypatch.setattr(TorchExchange, "_open_store", lambda *arguments: torch.distributed.HashStore())
     with (
         exchanges(2) as controls,
-        pytest.raises(PeerUnreachableError, match=r"^engine\.transport: .*\(timed out\)"),
+        pytest.raises(PeerUnreachableError, match=rf"^engine\.transport: .*\(timed out\).*{remedy}"),
     ):
-        TorchExchange(controls[0], "gloo", [HERE] * 2)
+        TorchExchange(controls[0], backend, [HERE] * 2)
