@@ -97,9 +97,9 @@ PACKAGES = {
     "studies": "ray scenario results runs planner launcher files machine",
     "api": "calibration scenario results tracking runs planner launcher studies files machine",
     "testing": "program codecs aggregation optimizers parallelism schedules communication engines scenario results "
-    "runs planner api",
+    "runs planner api optim machine",
     "commands": "codecs workloads schedules communication network timing ray scenario results tracking runs planner "
-    "launcher studies calibration files machine",
+    "launcher studies calibration testing files machine",
 }
 
 #: The only files that may import each library.
@@ -207,6 +207,8 @@ WALL_TIME = (
     "simdist/ray/*.py",
     "simdist/engines/ipc/rendezvous.py",
     "simdist/commands/watch_command.py",
+    "simdist/commands/gpu_report.py",
+    "simdist/testing/gpu_checks.py",
 )
 
 #: The only file that suspends a coroutine, and the files that may import it. Others use their mesh or worker.

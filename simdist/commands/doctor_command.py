@@ -11,6 +11,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from simdist.commands.gpu_report import report_checks
 from simdist.errors import DISTRIBUTION, InputError, SimdistError
 from simdist.machine.limits import count_cores, machine_memory
 from simdist.machine.tempdirs import locked_tempdir
@@ -32,12 +33,21 @@ SELF_TEST_SCENARIO: dict[str, Any] = {
 }
 
 
-def doctor_command() -> dict[str, Any]:
+def doctor_command(gpu: str | None = None) -> dict[str, Any]:
     """Print the result of each check and return the results as plain data.
 
+    Args:
+        gpu: the ``compute.device`` of this machine's GPU, which is then tested too.
+
     Raises:
-        InputError: if any check fails, with a remedy for each.
+        InputError: if a check of the installation fails, with a remedy for each.
+        RunError: if a check of the GPU fails.
     """
+    gpu_checks = {}
+    if gpu is not None:
+        from simdist.testing.gpu_checks import list_checks
+
+        gpu_checks = list_checks(gpu)
     results: dict[str, Any] = {}
     problems: list[str] = []
     for title, value, problem in _checks():
@@ -45,6 +55,8 @@ def doctor_command() -> dict[str, Any]:
         print(f"{title:<24}{value}{' (!)' if problem else ''}")
         if problem:
             problems.append(problem)
+    if gpu_checks:
+        results["GPU checks"] = report_checks(gpu_checks, dict(results))
     if problems:
         raise InputError("some checks failed:\n" + "\n".join(f"  {line}" for line in problems))
     print("All checks passed.")
@@ -120,7 +132,8 @@ def _gpu() -> str:
     if not torch.cuda.is_available():
         return "none available to torch; simdist does not need one"
     device = torch.cuda.get_device_properties(0)
-    return f"{torch.cuda.device_count()} x {device.name}, {format_size(device.total_memory)} (engine.device=cuda)"
+    size = format_size(device.total_memory)
+    return f"{torch.cuda.device_count()} x {device.name}, {size}, CUDA {torch.version.cuda} (engine.device=cuda)"
 
 
 def _self_test() -> tuple[str, str, str]:

@@ -123,12 +123,20 @@ def list_things(
 
 @app.command(epilog=example("simdist doctor"))
 @handle_output
-def doctor(as_json: JSON = False) -> dict[str, Any]:
+def doctor(
+    as_json: JSON = False,
+    gpu: Annotated[
+        str | None, typer.Option("--gpu", metavar="DEVICE", help="Also test this machine's GPU, such as h100.")
+    ] = None,
+) -> dict[str, Any]:
     """Check the installation and train for a few seconds.
 
     Reports versions, cores, memory, GPU, Ray and extras, then checks the byte counts of a small run against FSDP's
     formula. Exits with status 2 and a remedy if a check fails.
+
+    --gpu takes a name from `simdist list devices`. It trains on the GPU for about five minutes, compares the results
+    with the CPU's and the speed with a plan, and writes a file for a bug report.
     """
     from simdist.commands.doctor_command import doctor_command
 
-    return doctor_command()
+    return doctor_command(gpu)
