@@ -108,6 +108,10 @@ def join_first(names: Sequence[str], limit: int) -> str:
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
+#: Ends the message that refuses to start a run where one is already stored.
+RESUME_ADVICE = ". To continue that run, use `simdist resume`, or add --resume to `simdist run`"
+
+
 def format_command(*words: str | Path) -> str:
     """Return a shell-quoted ``simdist`` command that users can copy from a message.
 

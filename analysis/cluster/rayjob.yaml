@@ -17,11 +17,12 @@ spec:
   # anything after && or ; would run in that pod instead of on the cluster.
   entrypoint: >-
     simdist run quickstart.py --engine ray --ray-address auto --set engine.actors=4
-    --out s3://BUCKET/quickstart
+    --out s3://BUCKET/quickstart --resume
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
   activeDeadlineSeconds: 86400
-  backoffLimit: 0
+  # Each retry gets a new cluster, and continues from the last checkpoint in the bucket.
+  backoffLimit: 5
   rayClusterSpec:
     rayVersion: "2.60.0"
     # a random key for this cluster, made by the operator

@@ -12,13 +12,16 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, NamedTuple, cast
 
 import torch
 
-from simdist.errors import InputError, RunError
+from simdist.engines.archive_outline import ArchiveOutline
+from simdist.errors import InputError, SimdistError
 from simdist.files.block_files import StoredBlock
 from simdist.program.state_serialization import CPU, PlainData, find_device
 
@@ -28,6 +31,8 @@ StateForm = Literal["workers", "cohort"]
 Archive = bytes | StoredBlock
 #: Loading to this device gives the structure of a state, and reads none of its tensors.
 META = torch.device("meta")
+#: Reduces an archive's plain data to what a range of workers needs.
+WorkerSelector = Callable[[Any, range], Any]
 
 
 class SerializedBlock(NamedTuple):
@@ -65,7 +70,11 @@ class SavedBlock:
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = load_plain_data(data, device)
+        return cls.from_plain(load_plain_data(data, device))
+
+    @classmethod
+    def from_plain(cls, saved: Any) -> SavedBlock:
+        """Return the block for an archive's plain data, or raise InputError if that is something else."""
         try:
             first, end = saved["workers"]
             return cls(range(first, end), cast(StateForm, saved["form"]), list(saved["states"]))
@@ -75,20 +84,51 @@ class SavedBlock:
             ) from error
 
 
+def select_workers(saved: Any, workers: range) -> Any:
+    """The :data:`WorkerSelector` of a :class:`SavedBlock`. A stacked cohort cannot be divided."""
+    block = SavedBlock.from_plain(saved)
+    if block.form == "cohort":
+        return saved
+    first = max(workers.start, block.workers.start)
+    end = max(first, min(workers.stop, block.workers.stop))
+    states = block.states[first - block.workers.start : end - block.workers.start]
+    return {"workers": [first, end], "form": block.form, "states": states}
+
+
 def load_plain_data(data: Archive, device: torch.device = CPU) -> Any:
     """Load ``torch.save`` output with ``weights_only=True``, placing the tensors saved from a GPU on ``device``.
 
     Raises:
         InputError: If ``data`` is not ``torch.save`` output, or contains more than plain data.
     """
+    with _reject_other_data(), data.open() if isinstance(data, StoredBlock) else io.BytesIO(data) as file:
+        place = META if device == META else partial(_place_storage, device)
+        return torch.load(file, map_location=place, weights_only=True)
 
-    def place(storage: Any, saved_from: str) -> Any:
-        return storage if saved_from == "cpu" or device == CPU else storage.to(device=device)
 
+def load_workers(blocks: Sequence[Archive], workers: range, select: WorkerSelector, device: torch.device) -> list[Any]:
+    """Like :func:`load_plain_data` of each block, but read only the large tensors of ``workers``, and each once."""
+    known: dict[str, memoryview] = {}
+
+    def load(data: Archive) -> Any:
+        if not (isinstance(data, StoredBlock) and data.parts):
+            return select(load_plain_data(data, device), workers)
+        with _reject_other_data():
+            outline = ArchiveOutline(data)
+            return outline.read(select(outline.plain, workers), partial(_place_storage, device), known)
+
+    return [load(data) for data in blocks]
+
+
+def _place_storage(device: torch.device, storage: Any, saved_from: str) -> Any:
+    return storage if saved_from == "cpu" or device == CPU else storage.to(device=device)
+
+
+@contextmanager
+def _reject_other_data() -> Iterator[None]:
     try:
-        with data.open() if isinstance(data, StoredBlock) else io.BytesIO(data) as file:
-            return torch.load(file, map_location=META if device == META else place, weights_only=True)
-    except (torch.OutOfMemoryError, RunError):  # RuntimeErrors, but the memory or the download has failed
+        yield
+    except (torch.OutOfMemoryError, SimdistError):  # a RunError is a RuntimeError, but here the download has failed
         raise
     except (RuntimeError, ValueError, KeyError, TypeError, EOFError, pickle.UnpicklingError) as error:
         # Omit torch's message, which recommends loading the file unsafely.
@@ -125,7 +165,7 @@ def select_saved_states(
     Raises:
         InputError: If the states were saved in a different form, or a worker's state is missing.
     """
-    saved = [SavedBlock.from_bytes(data, device) for data in blocks]
+    saved = [SavedBlock.from_plain(plain) for plain in load_workers(blocks, workers, select_workers, device)]
     other = next((block for block in saved if block.form != form), None)
     if other is not None:
         written = _describe_form(other.form)

@@ -26,8 +26,8 @@ class EngineSettings(Settings):
             results. An operator that has none raises an error. It also disables cuDNN's benchmarking and TF32.
         threads: Torch threads per process. Defaults to one, which gives the same summation order on every machine. If a
             single stacked cohort has the process to itself, torch's default applies (``OMP_NUM_THREADS`` or all cores).
-        retries: Number of times that a Ray run restarts from its last checkpoint after losing an actor or node. Null
-            means 3.
+        retries: Number of times that a Ray run restarts from the same checkpoint after losing an actor or node. A new
+            checkpoint resets the count. Null means 3.
         ports: TCP port range for connections between Ray actors, such as ``20000-20099``, for clusters with firewalls
             between nodes. Defaults to any free ports.
         transport: How Ray actors in lockstep exchange tensors: over simdist's own ``sockets``, or with ``gloo`` or

@@ -13,13 +13,13 @@ import os
 import re
 import struct
 import zipfile
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from simdist.errors import RunError
 
@@ -75,9 +75,31 @@ class StoredBlock:
     files: Mapping[str, FileDigest]
     contents: Mapping[str, bytes | bytearray] = field(default_factory=dict)
 
-    def open(self) -> io.BufferedReader:
-        """Return the archive as a seekable file."""
-        return io.BufferedReader(_ArchiveReader(self))
+    def open(self, *, skips_parts: bool = False) -> io.BufferedReader:
+        """Return the archive as a seekable file. With ``skips_parts``, it has zeros in place of its parts."""
+        return io.BufferedReader(_ArchiveReader(self, skips_parts=skips_parts))
+
+    def read_records(self, targets: Mapping[int, memoryview], known: dict[str, memoryview]) -> None:
+        """Fill each of ``targets`` from its offset in the archive.
+
+        Args:
+            known: The memory into which each part has been read, so that none is read twice. It is updated.
+        """
+        with _ArchiveReader(self, known=known) as reader:
+            for offset, target in targets.items():
+                reader.seek(offset)
+                done = 0
+                while done < len(target):
+                    if not (count := reader.readinto(target[done:])):
+                        raise EOFError(f"{self.name} ends within a tensor")
+                    done += count
+
+    def list_parts(self, records: Iterable[range]) -> set[str]:
+        """Return the parts that hold the given bytes of the archive."""
+        sizes = accumulate((self.files[name].size for _, name in self.parts), initial=0)
+        starts = [offset + before for (offset, _), before in zip(self.parts, sizes, strict=False)]
+        spans = (self.parts[bisect_left(starts, one.start) : bisect_left(starts, one.stop)] for one in records)
+        return {name for span in spans for _, name in span}
 
     def __bytes__(self) -> bytes:
         with self.open() as file:
@@ -87,8 +109,12 @@ class StoredBlock:
 class _ArchiveReader(io.RawIOBase):
     """A read-only file that joins a block's own file and its parts."""
 
-    def __init__(self, block: StoredBlock) -> None:
+    def __init__(
+        self, block: StoredBlock, *, skips_parts: bool = False, known: dict[str, memoryview] | None = None
+    ) -> None:
         self._block = block
+        self._skips_parts = skips_parts
+        self._known = known
         #: The file, offset and length of each consecutive piece of the archive.
         self._pieces: list[tuple[str, int, int]] = []
         done = 0
@@ -124,19 +150,42 @@ class _ArchiveReader(io.RawIOBase):
         name, offset, _ = self._pieces[index]
         offset += self._position - self._starts[index]
         target = memoryview(buffer)[: self._starts[index + 1] - self._position]
-        if name in self._block.contents:
-            count = len(target)
-            try:
-                target[:] = memoryview(self._block.contents[name])[offset : offset + count]
-            except RunError as error:
-                self._failure = error
-                raise
+        is_in_part = name != self._block.name
+        count = len(target)
+        if is_in_part and self._skips_parts:
+            target[:] = bytes(count)
+        elif self._known is not None and name in self._known:
+            target[:] = self._known[name][offset : offset + count]
         else:
-            with (self._block.folder / name).open("rb") as file:
-                file.seek(offset)
-                count = file.readinto(target)
+            count = self._read_file(name, offset, target)
+            if is_in_part and self._known is not None and count == self._block.files[name].size:
+                self._known[name] = target
         self._position += count
         return count
+
+    def _read_file(self, name: str, offset: int, target: memoryview) -> int:
+        if name not in self._block.contents:
+            with (self._block.folder / name).open("rb") as file:
+                file.seek(offset)
+                return file.readinto(target)
+        try:
+            target[:] = memoryview(self._block.contents[name])[offset : offset + len(target)]
+        except RunError as error:
+            self._failure = error
+            raise
+        return len(target)
+
+
+def locate_records(archive: IO[bytes]) -> dict[str, range]:
+    """Return the bytes that hold the contents of each entry of an uncompressed archive, in their order in it."""
+    with zipfile.ZipFile(archive) as reader:
+        entries = sorted(reader.infolist(), key=lambda entry: entry.header_offset)
+    records = {}
+    for entry in entries:
+        archive.seek(entry.header_offset)
+        start = entry.header_offset + _ZIP_HEADER.size + sum(_ZIP_HEADER.unpack(archive.read(_ZIP_HEADER.size)))
+        records[entry.filename] = range(start, start + entry.compress_size)
+    return records
 
 
 def split_block(folder: Path, number: int, archive: bytes) -> tuple[StoredBlock, dict[str, memoryview]]:
@@ -147,15 +196,12 @@ def split_block(folder: Path, number: int, archive: bytes) -> tuple[StoredBlock,
     parts = []
     files = {}
     contents = {}
-    with zipfile.ZipFile(io.BytesIO(archive)) as reader:
-        entries = sorted(reader.infolist(), key=lambda entry: entry.header_offset)
-    for entry in entries:
-        if entry.compress_size < MIN_PART_BYTES:
+    for record in locate_records(io.BytesIO(archive)).values():
+        if len(record) < MIN_PART_BYTES:
             continue
-        start = entry.header_offset + _ZIP_HEADER.size + sum(_ZIP_HEADER.unpack_from(archive, entry.header_offset))
-        own += view[done:start]
-        done = start + entry.compress_size
-        for offset in range(start, done, MAX_PART_BYTES):
+        own += view[done : record.start]
+        done = record.stop
+        for offset in record[::MAX_PART_BYTES]:
             part = view[offset : min(offset + MAX_PART_BYTES, done)]
             digest = _digest_bytes(part)
             name = _PART_FILE.format(digest.sha256)

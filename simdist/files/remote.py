@@ -10,13 +10,13 @@ import json
 import re
 import shlex
 import uuid
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal
 
-from simdist.errors import InputError, RunError, SimdistError, suggest
+from simdist.errors import RESUME_ADVICE, InputError, RunError, SimdistError, suggest
 from simdist.files.block_files import FileDigest, digest_file
 from simdist.files.import_trust import check_url_allowed
 from simdist.machine.tempdirs import locked_tempdir
@@ -29,6 +29,12 @@ if TYPE_CHECKING:
 INDEX_FILE = ".simdist-files.json"
 #: Remote file with the random token of the process that currently writes to the folder.
 OWNER_FILE = ".simdist-owner"
+#: Remote file that is written and removed again to test the permission to write.
+_PROBE_FILE = ".simdist-probe"
+_OWN_FILES = frozenset({INDEX_FILE, OWNER_FILE, _PROBE_FILE})
+#: How the keys of the empty objects end that consoles and Hadoop create for folders.
+_FOLDER_SUFFIXES = ("/", "_$folder$")
+_CHECKPOINT_FILE = re.compile(r"checkpoints/step-\d+/[^/]+")
 #: Ownership tokens of this process, keyed by redacted URL.
 _owner_tokens: dict[str, str] = {}
 SUMMARY_FILE = "summary.json"
@@ -94,11 +100,25 @@ class UrlFolder:
     def list_files(self) -> dict[str, int | None]:
         """Map the relative path of every file in the folder to its size, or to None if the store reports no size."""
         self.store.invalidate_cache()
-        if not self.store.exists(self.root):
+        # ``exists``, and by default ``find``, would take a failing store for an empty folder.
+        try:
+            self.store.info(self.root)
+        except FileNotFoundError:
             return {}
-        entries = self.store.find(self.root, detail=True)
+        options = {} if self.store.async_impl else {"on_error": "raise"}
+        entries = self.store.find(self.root, detail=True, **options)
         start = len(self.root) + 1
-        return {path[start:]: entry.get("size") for path, entry in entries.items() if len(path) > start}
+        sizes = {path[start:]: entry.get("size") for path, entry in entries.items() if entry.get("type") != "directory"}
+        folders = {"", *(str(parent) for name in sizes for parent in PurePosixPath(name).parents)}
+        return {name: size for name, size in sizes.items() if not (name in folders or name.endswith(_FOLDER_SUFFIXES))}
+
+    def read_owner(self) -> str | None:
+        """Return the token of the process that writes to the folder, or None if there is none."""
+        self.store.invalidate_cache()
+        try:
+            return bytes(self.store.cat_file(self.path(OWNER_FILE))).decode(errors="replace")
+        except FileNotFoundError:
+            return None
 
     def read_index(self) -> dict[str, list[int | str]]:
         """Read the remote index of file sizes and SHA-256 hashes; return ``{}`` if it is missing or corrupt."""
@@ -213,16 +233,23 @@ def translate_errors(url: str, action: str, kind: type[SimdistError]) -> Iterato
 
 
 def push(
-    folder: Path, url: str, *, mirror: bool = True, below: str = ".", uploaded: Mapping[str, FileDigest] = {}
+    folder: Path,
+    url: str,
+    *,
+    mirror: bool = True,
+    below: str = ".",
+    uploaded: Mapping[str, FileDigest] = {},
+    skipped: Container[Path] = (),
 ) -> list[str]:
     """Upload the changed files of a local folder to a URL and return their relative paths.
 
     Hidden files, such as partially written ones, are skipped.
 
     Args:
-        mirror: whether to delete previously uploaded files that no longer exist locally.
+        mirror: whether to delete the earlier uploads and the checkpoint files that no longer exist locally.
         below: the destination subfolder, relative to the URL.
         uploaded: files that belong to the folder but exist only at the URL, by relative path.
+        skipped: local files to leave out, such as unchanged downloads, of which the URL may have newer versions.
 
     Raises:
         InputError: if the URL is invalid.
@@ -231,15 +258,19 @@ def push(
     remote = open_url_folder(url, below)
     with translate_errors(url, "written", RunError):
         previous = remote.read_index()
-        sizes = remote.list_files() if previous else {}
-        current: dict[str, list[Any]] = {name: [*digest_file(folder / name)] for name in list_local_files(folder)}
+        sizes = remote.list_files()
+        names = [name for name in list_local_files(folder) if folder / name not in skipped]
+        current: dict[str, list[Any]] = {name: [*digest_file(folder / name)] for name in names}
 
         def is_there(name: str) -> bool:
             return previous.get(name) == current[name] and name in sizes and sizes[name] in (None, current[name][0])
 
         changed = sorted((name for name in current if not is_there(name)), key=lambda name: (_upload_order(name), name))
         current |= {name: [*digest] for name, digest in uploaded.items()}
-        removed = [name for name in previous if name not in current and name in sizes] if mirror else []
+        # An upload that broke off leaves checkpoint files that are in no index.
+        ours = (name for name in sizes if name in previous or _CHECKPOINT_FILE.fullmatch(name))
+        stale = [name for name in ours if name not in current] if mirror else []
+        removed = sorted(stale, key=lambda name: (-_upload_order(name), name))
         if not changed and not removed:
             return []
         if SUMMARY_FILE in sizes and SUMMARY_FILE in changed:
@@ -282,7 +313,7 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
     """
     remote = open_url_folder(url, below)
     with translate_errors(url, "read", InputError):
-        names = [name for name in remote.list_files() if name.rpartition("/")[2] not in (INDEX_FILE, OWNER_FILE)]
+        names = [name for name in remote.list_files() if name.rpartition("/")[2] not in _OWN_FILES]
         if not names:
             raise InputError(f"got the URL {url!r}, which is empty; expected a run or sweep folder")
         index = remote.read_index()
@@ -301,8 +332,21 @@ def pull(url: str, folder: Path, wanted: Callable[[str], bool] = lambda name: Tr
     return fetched
 
 
+def identify_contents(url: str) -> Literal["run", "sweep", "other"] | None:
+    """Return what a URL holds, or None if it is free for new results. Raise InputError if it cannot be read."""
+    remote = open_url_folder(url)
+    with translate_errors(url, "used", InputError):
+        existing = remote.list_files().keys()
+    if "sweep.yaml" in existing:
+        return "sweep"
+    if "scenario.yaml" in existing:
+        return "run"
+    # With an owner, any other files are from a first upload that broke off.
+    return None if OWNER_FILE in existing or existing <= _OWN_FILES else "other"
+
+
 def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
-    """Reserve a URL for results before a run or sweep starts, without overwriting existing results.
+    """Check that a run or sweep can store its results at a URL without overwriting others. The URL stays as it is.
 
     Returns:
         Whether the URL already holds a sweep that can be resumed.
@@ -310,20 +354,20 @@ def claim_url(url: str, kind: Literal["run", "sweep"]) -> bool:
     Raises:
         InputError: if the URL is not writable, or is not empty and not a sweep being resumed.
     """
-    remote = open_url_folder(url)
-    with translate_errors(url, "used", InputError):
-        existing = remote.list_files()
-        resumable = kind == "sweep" and "sweep.yaml" in existing
-        if not set(existing) <= {INDEX_FILE, OWNER_FILE} and not resumable:
-            contents = next(
-                (label for label, marker in _FOLDER_MARKERS.items() if marker in existing),
-                "files that simdist did not create",
-            )
-            raise InputError(
-                f"--out: got {url!r}, which already holds {contents}; expected a new or empty folder: choose another "
-                "--out"
-            )
-    take_ownership(url)  # Detect missing write permission now rather than after hours of training.
+    contents = identify_contents(url)
+    resumable = contents == kind == "sweep"
+    if contents is not None and not resumable:
+        held = "files that simdist did not create" if contents == "other" else f"a {contents}"
+        raise InputError(
+            f"--out: got {url!r}, which already holds {held}; expected a new or empty folder: choose another --out"
+            + (RESUME_ADVICE if contents == kind else "")
+        )
+    if contents is None:  # Detect missing write permission now rather than after hours of training.
+        remote = open_url_folder(url)
+        with translate_errors(url, "used", InputError):
+            remote.write_bytes(remote.path(_PROBE_FILE), b"")
+        with suppress(RunError), translate_errors(url, "written", RunError):
+            remote.store.rm_file(remote.path(_PROBE_FILE))
     return resumable
 
 
@@ -354,18 +398,10 @@ def check_ownership(url: str) -> None:
     """
     if redact(url) not in _owner_tokens:
         return
-    remote = open_url_folder(url)
     with translate_errors(url, "read", RunError):
-        remote.store.invalidate_cache()
-        try:
-            token = remote.store.cat_file(remote.path(OWNER_FILE))
-        except FileNotFoundError:  # The owner file was deleted externally.
-            return
-        if token != _owner_tokens[redact(url)].encode():
-            raise RunError(f"{url!r} was taken over by another command; expected a separate URL for each command")
-
-
-_FOLDER_MARKERS = {"a sweep": "sweep.yaml", "a run": "scenario.yaml"}
+        token = open_url_folder(url).read_owner()
+    if token not in (None, _owner_tokens[redact(url)]):  # the owner file may have been deleted externally
+        raise RunError(f"{url!r} was taken over by another command; expected a separate URL for each command")
 
 
 def list_local_files(folder: Path) -> list[str]:

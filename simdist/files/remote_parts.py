@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from simdist.errors import RunError, SimdistError
 from simdist.files.block_files import FileDigest, is_part
-from simdist.files.remote import OWNER_FILE, UrlFolder, get_owner_token, open_url_folder, translate_errors
-from simdist.url_redaction import restore_data
+from simdist.files.remote import UrlFolder, open_url_folder, translate_errors
 
 
 @dataclass(frozen=True)
@@ -26,11 +26,14 @@ class RemoteFolder:
 
     Attributes:
         token: the contents of the URL's owner file, which tell whether another machine sees the same store.
+            None if it has no such file.
+        accepts_parts: whether this process is the URL's writer, and its last upload has succeeded.
     """
 
     url: str = field(repr=False)
-    token: str
+    token: str | None
     below: PurePosixPath
+    accepts_parts: bool = False
 
     def open(self) -> UrlFolder:
         return open_url_folder(self.url, str(self.below))
@@ -38,8 +41,7 @@ class RemoteFolder:
     def is_reachable(self) -> bool:
         """Return whether this process reaches the store that the driver writes to."""
         with suppress(SimdistError), translate_errors(self.url, "read", RunError):
-            root = open_url_folder(self.url)
-            return bool(root.store.cat_file(root.path(OWNER_FILE)) == self.token.encode())
+            return self.token is not None and open_url_folder(self.url).read_owner() == self.token
         return False
 
     def list_sizes(self) -> dict[str, int | None]:
@@ -109,10 +111,10 @@ def link_folder(folder: Path, remote: RemoteFolder | None) -> Iterator[None]:
         _links.pop(folder.resolve(), None)
 
 
-def describe_owned_url(url: str) -> RemoteFolder | None:
-    """Return the folder at ``url``, or None unless this process is its writer."""
-    token = get_owner_token(url)
-    return None if token is None else RemoteFolder(restore_data(url), token, PurePosixPath())
+def update_link(folder: Path, **changes: Any) -> None:
+    """Change attributes of the remote folder to which :func:`link_folder` maps ``folder``, if there is one."""
+    if (remote := _links.get(folder.resolve())) is not None:
+        _links[folder.resolve()] = replace(remote, **changes)
 
 
 def find_remote_folder(folder: Path) -> RemoteFolder | None:

@@ -67,7 +67,7 @@ def handle_signals() -> Iterator[None]:
             restore.callback(_state.reset)
             for number, handler in handlers.items():
                 # None means a handler installed by C code, which could not be restored.
-                if handler not in (signal.SIG_IGN, None):
+                if handler not in (signal.SIG_IGN, discard_signal, None):
                     restore.callback(signal.signal, number, handler)
                     signal.signal(number, _on_signal)
         try:
@@ -120,6 +120,10 @@ def ignore_signals() -> None:
     """Ignore SIGINT, SIGTERM and SIGHUP from now on, because interpreter shutdown cannot handle them safely."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+
+
+def discard_signal(number: int, frame: FrameType | None) -> None:
+    """A handler that does nothing. Unlike ``SIG_IGN``, the programs that this process starts do not inherit it."""
 
 
 def exit_immediately(status: int) -> NoReturn:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,6 +22,7 @@ from simdist.errors import InputError, ProgramError, RunError, SimdistError, Wor
 from simdist.machine.limits import MemoryNeed
 from simdist.machine.numerics_fingerprint import NodeInfo, get_versions
 from simdist.machine.out_of_memory import format_failed_allocation, is_out_of_memory
+from simdist.machine.signals import is_interrupted
 from simdist.machine.terminal import print_notice
 from simdist.ray.cluster import connect, disconnect, first_line, has_user_connection, normalize_address
 from simdist.ray.failures import (
@@ -30,6 +32,7 @@ from simdist.ray.failures import (
     is_disconnect,
     is_lost_error,
     make_runtime_env_error,
+    probe_dead_node,
 )
 from simdist.ray.memory_check import Capacity, check_capacities, list_capacities
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
@@ -42,6 +45,10 @@ START_SECONDS = 300
 DEATH_REPORT_SECONDS = 5
 #: Warn once after this many seconds without a reply: Ray waits forever if a firewall blocks the reply.
 SILENCE_SECONDS = 120
+#: After a signal, the nodes are probed this often, because it may have ended them too.
+PROBE_SECONDS = 1
+#: After a signal, the cluster gets this long to release the actors.
+RELEASE_SECONDS = 3
 
 
 class WorkerFailure:
@@ -260,16 +267,13 @@ class ActorGroup:
         owner = dict(zip(references, range(len(self.blocks)) if actors is None else actors, strict=True))
         pending = list(references)
         values = {}
+        last_reply = time.monotonic()
         while pending:
-            done, pending = ray.wait(pending, num_returns=1, timeout=None if self._quiet else SILENCE_SECONDS)
+            done, pending = ray.wait(pending, num_returns=1, timeout=min(PROBE_SECONDS, SILENCE_SECONDS))
             if not done:
-                self._quiet = True
-                print_notice(
-                    f"no reply from Ray actor {owner[pending[0]]} for {SILENCE_SECONDS} s; unless a step "
-                    "takes this long, check that all nodes can reach Ray's worker ports on this machine and on each "
-                    "other"
-                )
+                self._check_silence(owner[pending[0]], time.monotonic() - last_reply)
                 continue
+            last_reply = time.monotonic()
             actor = owner[done[0]]
             try:
                 value = values[done[0]] = ray.get(done[0])
@@ -286,6 +290,18 @@ class ActorGroup:
             if isinstance(value, WorkerFailure):
                 value.reraise(actor)
         return [values[reference] for reference in references]
+
+    def _check_silence(self, actor: int, seconds: float) -> None:
+        """Raise WorkersLost if a signal has also ended a node, and warn once if an actor takes very long to reply."""
+        # Ray would wait for a dead head for a minute, and then end this process.
+        if is_interrupted() and (gone := next(filter(None, map(probe_dead_node, set(self._places.nodes))), None)):
+            raise WorkersLost(f"the Ray node {gone} no longer responds")
+        if seconds >= SILENCE_SECONDS and not self._quiet:
+            self._quiet = True
+            print_notice(
+                f"no reply from Ray actor {actor} for {SILENCE_SECONDS} s; unless a step takes this long, check that "
+                "all nodes can reach Ray's worker ports on this machine and on each other"
+            )
 
     def _convert_error(self, actor: int, cause: BaseException) -> SimdistError:
         """Convert an exception raised inside an actor to a user-facing error."""
@@ -342,6 +358,20 @@ class ActorGroup:
 
     def close(self) -> None:
         """Kill the actors, release their placement group, and disconnect from Ray if this group connected."""
+        if self._actors and is_interrupted():
+            # The signal may have ended the head too. Ray would wait for it for a minute, and then end this process.
+            releasing = threading.Thread(target=self._release, daemon=True)
+            releasing.start()
+            releasing.join(RELEASE_SECONDS)
+            if releasing.is_alive():
+                return
+        else:
+            self._release()
+        if self._started_ray:
+            disconnect()
+            self._started_ray = False
+
+    def _release(self) -> None:
         if self._actors:  # without actors, the import of Ray may have been interrupted, and it cannot be retried
             import ray
 
@@ -351,6 +381,3 @@ class ActorGroup:
         self._actors = []
         with contextlib.suppress(Exception):  # Ray may already be gone
             self._places.release()
-        if self._started_ray:
-            disconnect()
-            self._started_ray = False

@@ -7,21 +7,24 @@ other pass through the driver.
 from __future__ import annotations
 
 import errno
+import os
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from simdist.engines.checkpoint_state import SerializedBlock
+from simdist.engines.archive_outline import ArchiveOutline
+from simdist.engines.checkpoint_state import SerializedBlock, WorkerSelector
 from simdist.errors import RunError
-from simdist.files.block_files import StoredBlock, digest_file, split_block, write_new_file
+from simdist.files.block_files import StoredBlock, split_block, write_new_file
 from simdist.files.remote_parts import RemoteFolder, RemoteParts, find_remote_folder
 from simdist.ray.actors import Actor, ActorGroup, WorkerFailure
 from simdist.ray.file_transfer import CHUNK_BYTES, iter_file_chunks
+from simdist.ray.gpu_selection import select_assigned_gpu
 from simdist.ray.shared_folder import is_shared, mark_folder
+from simdist.ray.signal_shield import set_worker_handlers
 
 
 class CheckpointActor(Actor):
@@ -31,6 +34,8 @@ class CheckpointActor(Actor):
     restore: Callable[..., Any]
 
     def __init__(self) -> None:
+        set_worker_handlers()
+        select_assigned_gpu()
         self._unwritten: dict[str, memoryview] = {}
         self._received: dict[str, bytearray] = {}
         #: Whether this process reaches the run's URL. It tries once, because a failure can take minutes.
@@ -62,6 +67,8 @@ class CheckpointActor(Actor):
         return self._reaches(remote)
 
     def _reaches(self, remote: RemoteFolder) -> bool:
+        if remote.token is None:
+            return False
         if self._has_url is None:
             self._has_url = remote.is_reachable()
         return self._has_url
@@ -74,17 +81,22 @@ class CheckpointActor(Actor):
         """Release the files that :meth:`write_block` kept."""
         self._unwritten = {}
 
-    def list_missing(self, blocks: Sequence[StoredBlock]) -> list[Path]:
-        """Return the files of ``blocks`` that this node cannot read, or that have other contents here."""
-        files = {block.folder / name: digest for block in blocks for name, digest in block.files.items()}
-        missing = set(files)
-        for block in blocks:
-            if isinstance(block.contents, RemoteParts) and self._reaches(block.contents.folder):
-                missing -= {block.folder / name for name in block.contents}
-        for path in list(missing):
-            with suppress(OSError):
-                if digest_file(path) == files[path]:
-                    missing.remove(path)
+    def list_missing(self, needed: Sequence[tuple[StoredBlock, Collection[str]]], marker: Path) -> list[Path]:
+        """Return those of the named files of each block that this node can read neither at the URL nor on its disk.
+
+        Args:
+            marker: marks the driver's folder, whose files the driver has verified.
+        """
+        missing = set()
+        for block, names in needed:
+            at_url = isinstance(block.contents, RemoteParts) and self._reaches(block.contents.folder)
+            for name in names:
+                if name in block.contents:
+                    is_readable = at_url
+                else:
+                    is_readable = os.path.exists(marker) and os.access(block.folder / name, os.R_OK)
+                if not is_readable:
+                    missing.add(block.folder / name)
         return sorted(missing)
 
     def append_chunk(self, name: str, data: bytes) -> None:
@@ -133,7 +145,7 @@ def write_states(
                 if isinstance(result, OSError):
                     raise result
                 blocks[actor] = result
-            if remote is not None:
+            if remote is not None and remote.accepts_parts:
                 uploaded |= _upload_parts(group, {actor: blocks[actor] for actor in actors}, remote, uploaded)
             for actor in actors:
                 _fetch_unwritten(group, actor, blocks[actor], uploaded)
@@ -172,29 +184,49 @@ def _fetch_unwritten(group: ActorGroup, actor: int, block: StoredBlock, uploaded
     group.call_one(actor, "drop_unwritten")
 
 
-def restore_states(group: ActorGroup, parts: Sequence[SerializedBlock], *arguments: Any) -> list[Any]:
-    """Give each actor the ``parts`` that contain its workers, and return the results of its ``restore``."""
+def restore_states(
+    group: ActorGroup, parts: Sequence[SerializedBlock], select: WorkerSelector, *arguments: Any
+) -> list[Any]:
+    """Give each actor the ``parts`` that contain its workers, and return the results of its ``restore``.
+
+    Args:
+        select: the function with which ``restore`` selects what to read of an archive.
+    """
     import ray
 
-    needed: list[list[Any]] = [[] for _ in group.blocks]
+    sources: list[list[Any]] = [[] for _ in group.blocks]
+    files: list[list[tuple[StoredBlock, set[str]]]] = [[] for _ in group.blocks]
     for saved, data in parts:
         # States that the driver has converted are in its memory already.
         source = replace(data, folder=data.folder.absolute()) if isinstance(data, StoredBlock) else ray.put(data)
-        for sources, workers in zip(needed, group.blocks, strict=True):
+        outline = ArchiveOutline(source) if isinstance(source, StoredBlock) and source.parts else None
+        for actor, workers in enumerate(group.blocks):
             if workers.start < saved.stop and saved.start < workers.stop:
-                sources.append(source)
-    stored = [[source for source in sources if isinstance(source, StoredBlock)] for sources in needed]
+                sources[actor].append(source)
+                if isinstance(source, StoredBlock):
+                    large = () if outline is None else outline.list_parts(select(outline.plain, workers))
+                    files[actor].append((source, {source.name, *large}))
+    _relay_missing(group, files)
+    return group.wait_for([group.submit_one(i, "restore_blocks", own, *arguments) for i, own in enumerate(sources)])
+
+
+def _relay_missing(group: ActorGroup, files: Sequence[Sequence[tuple[StoredBlock, Collection[str]]]]) -> None:
+    """Send each actor those of its ``files`` that it cannot read itself."""
+    import ray
+
+    owners = {block.folder / name: block for own in files for block, names in own for name in names}
+    if not owners:
+        return
+    with mark_folder(next(iter(owners)).parent) as marker:
+        answers = group.wait_for([group.submit_one(i, "list_missing", own, marker) for i, own in enumerate(files)])
     lacking = defaultdict(list)
-    answers = group.wait_for([group.submit_one(i, "list_missing", blocks) for i, blocks in enumerate(stored)])
     for actor, paths in enumerate(answers):
         for path in paths:
             lacking[path].append(actor)
-    owners = {block.folder / name: block for blocks in stored for block in blocks for name in block.files}
     for path, actors in lacking.items():
         for name, chunk in _iter_chunks(owners[path], path.name):
             reference = ray.put(chunk)
             group.wait_for([group.submit_one(actor, "append_chunk", name, reference) for actor in actors], actors)
-    return group.wait_for([group.submit_one(i, "restore_blocks", own, *arguments) for i, own in enumerate(needed)])
 
 
 def _iter_chunks(block: StoredBlock, name: str) -> Iterator[tuple[str, bytes]]:

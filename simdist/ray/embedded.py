@@ -31,6 +31,7 @@ from simdist.ray.fork_server import fork_server
 from simdist.ray.internals import find_private, patch_private
 from simdist.ray.isolation import disable_api_server, ensure_auth_token, warn_not_isolated
 from simdist.ray.monitoring import skip_monitoring
+from simdist.ray.signal_shield import IS_SHIELDED, kill_session_members, shield_new_processes
 
 #: Bytes that Ray's longest socket path adds to the temporary directory, and the maximum length of a socket path.
 _SOCKET_SUFFIX_BYTES, _MAX_SOCKET_PATH_BYTES = 86, 103
@@ -44,7 +45,7 @@ _IMPORT_VARIABLES = ("PYTHON", "LD_", "OMP_", "MKL_", "OPENBLAS_", "ATEN_", "TOR
 #: A resource that only an embedded Ray has, by which its tasks recognize it too.
 EMBEDDED_RESOURCE = "simdist_embedded"
 
-#: Seconds that each of Ray's processes gets to stop its children and exit before it is killed.
+#: Seconds that each of Ray's processes gets to stop its children and exit before it is killed, unless it is shielded.
 _EXIT_SECONDS = 2
 
 
@@ -53,11 +54,12 @@ class _Server:
     """A running fork server.
 
     Attributes:
-        arguments: see :func:`simdist.ray.fork_server.fork_server`.
+        arguments, pid: see :class:`simdist.ray.fork_server.ForkServer`.
         variables: the environment variables that its imports depend on.
     """
 
     arguments: list[str]
+    pid: int
     variables: dict[str, str]
     cleanup: ExitStack
 
@@ -108,8 +110,8 @@ def preload_workers() -> None:
     if running.server is None or running.server.variables != variables:
         stop_embedded()
         with ExitStack() as stack:
-            arguments = stack.enter_context(fork_server(stack.enter_context(_socket_tempdir())))
-            running.server = _Server(arguments, variables, stack.pop_all())
+            server = stack.enter_context(fork_server(stack.enter_context(_socket_tempdir())))
+            running.server = _Server(*server, variables, stack.pop_all())
 
 
 def start_embedded(cpus: int, **quiet: Any) -> None:
@@ -131,7 +133,7 @@ def start_embedded(cpus: int, **quiet: Any) -> None:
     started: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:
         folder = stack.enter_context(_socket_tempdir())
-        stack.callback(_kill_all, started)
+        stack.callback(_kill_all, started, running.server)
         with (
             preserve_sigterm_handler(),
             bind_to_loopback(),
@@ -261,7 +263,8 @@ def _manage_processes(started: list[subprocess.Popen[bytes]], forked: Sequence[s
     def wrap(original: Any) -> Callable[..., Any]:
         def start(command: Sequence[str], *args: Any, **settings: Any) -> Any:
             command = [_insert_fork_client(argument, forked) for argument in command]
-            started.append(original(command, *args, **{**settings, "start_new_session": sys.platform == "linux"}))
+            with shield_new_processes():
+                started.append(original(command, *args, **{**settings, "start_new_session": IS_SHIELDED}))
             return started[-1]
 
         return start
@@ -280,11 +283,19 @@ def _insert_fork_client(word: str, forked: Sequence[str]) -> str:
     return word.replace(program, subprocess.list2cmdline([*forked, program]))
 
 
-def _kill_all(processes: list[subprocess.Popen[bytes]]) -> None:
+def _kill_all(processes: list[subprocess.Popen[bytes]], server: _Server | None) -> None:
+    """End Ray's processes and their workers, including those that ``server`` has forked."""
+    if IS_SHIELDED:
+        # Only a process that has not been reaped keeps its ID from being reused.
+        leaders = {process.pid for process in processes if process.returncode is None}
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)  # or it could start further workers
+        kill_session_members(leaders | {server.pid} if server else leaders)
     for process in reversed(processes):
-        process.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(timeout=_EXIT_SECONDS)
+        if not IS_SHIELDED:
+            process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(timeout=_EXIT_SECONDS)
         process.kill()
         with suppress(subprocess.TimeoutExpired):
             process.wait(timeout=5)

@@ -16,7 +16,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from simdist.engines.checkpoint_state import Archive, SerializedBlock
+from simdist.engines.checkpoint_state import Archive, SerializedBlock, select_workers
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.cohort.stacked_block import StackedBlockResolver, block_submesh, make_block_cohort_worker
 from simdist.engines.engine import BaseEngine, Engine, StepGate, peak_rss_bytes, set_threads
@@ -228,7 +228,7 @@ class RayEngine(ActorEngine, Engine):
         return write_states(self._group, folder)
 
     def restore(self, parts: Sequence[SerializedBlock], step: int) -> None:
-        restore_states(self._group, parts, step)
+        restore_states(self._group, parts, select_workers, step)
 
     @property
     def intact_after(self) -> int | None:

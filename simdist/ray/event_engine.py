@@ -19,7 +19,7 @@ from simdist.engines.checkpoint_state import Archive, SerializedBlock
 from simdist.engines.codec_selection import WireCodecs
 from simdist.engines.engine import set_threads
 from simdist.engines.event.block import Delivery, ProgramSpec, WorkerOutput, make_event_block
-from simdist.engines.event.checkpoint_state import PayloadRefs
+from simdist.engines.event.checkpoint_state import PayloadRefs, select_event_workers
 from simdist.engines.event.engine import EventEngine
 from simdist.files.block_files import StoredBlock
 from simdist.machine.limits import MemoryNeed
@@ -132,7 +132,8 @@ class RayEventEngine(ActorEngine, EventEngine):
         return write_states(self._group, folder, lambda workers: [_select_payload_refs(payload_refs, workers)])
 
     def restore(self, parts: Sequence[SerializedBlock], last: int | None = None, replay: bool = True) -> PayloadRefs:
-        return {place: x for sent in restore_states(self._group, parts, last, replay) for place, x in sent.items()}
+        results = restore_states(self._group, parts, select_event_workers, last, replay)
+        return {place: x for sent in results for place, x in sent.items()}
 
     def parameters(self) -> dict[str, Tensor] | None:
         final = next((params for params in self._group.call("parameters") if params is not None), None)

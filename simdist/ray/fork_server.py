@@ -21,9 +21,10 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from simdist.ray.fork_client import OOM_SCORE_ADJ
+from simdist.ray.signal_shield import shield_new_processes
 
 CLIENT = Path(__file__).with_name("fork_client.py")
 
@@ -48,18 +49,27 @@ serve(int(sys.argv[2]), own)
 """
 
 
+class ForkServer(NamedTuple):
+    """A running fork server.
+
+    Attributes:
+        arguments: to insert between the interpreter and a worker script, so that the worker is forked from the server.
+        pid: its process ID, which is also that of the session of its forks.
+    """
+
+    arguments: list[str]
+    pid: int
+
+
 @contextmanager
-def fork_server(folder: Path) -> Iterator[list[str]]:
+def fork_server(folder: Path) -> Iterator[ForkServer]:
     """Run a fork server that preloads MODULES for the duration of the context.
 
     Args:
         folder: directory for the server's socket.
-
-    Yields:
-        Arguments to insert between the interpreter and a worker script so that the worker is forked from the server.
     """
     address = str(folder / "fork")
-    with socket.socket(socket.AF_UNIX) as listening:
+    with socket.socket(socket.AF_UNIX) as listening, shield_new_processes():
         listening.bind(address)
         listening.listen(1024)
         server = subprocess.Popen(
@@ -73,7 +83,7 @@ def fork_server(folder: Path) -> Iterator[list[str]]:
         )
     with server:
         try:
-            yield ["-I", "-S", str(CLIENT), address]
+            yield ForkServer(["-I", "-S", str(CLIENT), address], server.pid)
         finally:
             server.kill()
 

@@ -28,9 +28,11 @@ from simdist.ray.autoscaler import GROW_SECONDS, ClusterGrowth
 from simdist.ray.cluster import first_line
 from simdist.ray.failures import describe_loss, is_lost_error, make_runtime_env_error
 from simdist.ray.file_transfer import FileChunk, FolderReceiver, iter_folder_chunks, list_transfer_files, write_chunk
+from simdist.ray.gpu_selection import select_assigned_gpu
 from simdist.ray.node_checks import describe_node, describe_version_mismatch
 from simdist.ray.placement import PATIENCE_SECONDS, gpu_share
 from simdist.ray.shared_folder import is_shared, mark_folder
+from simdist.ray.signal_shield import set_worker_handlers
 
 #: Maximum number of retries of a call whose task was lost.
 RETRIES = 3
@@ -183,7 +185,7 @@ def _submit(
 
 def _run_local(fill: Callable[[Path], str], folder: Path) -> Iterator[str]:
     """Call ``fill(folder)`` on the final output folder, and yield its error message (empty on success)."""
-    _enable_cancellation()
+    _prepare_process()
     yield fill(folder)
 
 
@@ -199,7 +201,7 @@ def _run_remote(
     """
     import ray
 
-    _enable_cancellation()
+    _prepare_process()
     if marker is not None and is_shared(marker):
         yield describe_version_mismatch(driver, [describe_node()]) or fill(marker.parent / name)
         return
@@ -214,11 +216,11 @@ def _run_remote(
     yield problem
 
 
-def _enable_cancellation() -> None:
-    """Re-enable SIGINT if it is ignored, since Ray cancels a task by raising KeyboardInterrupt.
-
-    Processes started by a shell's background job inherit an ignored SIGINT.
-    """
+def _prepare_process() -> None:
+    """Set the signal handlers and the GPU of a task's process."""
+    set_worker_handlers()
+    select_assigned_gpu()
+    # Ray cancels a task by raising KeyboardInterrupt, but a shell's background job inherits an ignored SIGINT.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 

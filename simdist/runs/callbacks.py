@@ -27,11 +27,13 @@ class RunCallbacks:
         on_step: called after each step, before the next step starts.
         on_end: called with the final model's state dict.
         track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
+        on_accepted: called after the first step, when the run can no longer be refused for its settings.
     """
 
     on_step: OnStep | None = None
     on_end: Callable[[dict[str, Tensor]], None] = lambda params: None
     track: str | Sequence[str] = ()
+    on_accepted: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
         """Reject unusable trackers and callbacks before the run starts."""

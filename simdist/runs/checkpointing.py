@@ -206,7 +206,9 @@ class RunCheckpointer:
         rates = self._scenario.lr_schedule
         stable = 0 if rates.decay_fraction is None else rates.count_steps_before_decay(self._scenario.steps)
         try:
-            self._checkpoints.write(step, record.clock_state, seconds, record.write_states, recorded, spared=stable)
+            self._checkpoints.write(
+                step, record.clock_state, seconds, record.write_states, recorded, stable, self._on_saved
+            )
         except ProgramError as error:
             if self._settings.every is not None:
                 raise ProgramError(f"the state of step {step} {UNSAVED_STATE}: {error}") from error
@@ -219,6 +221,10 @@ class RunCheckpointer:
             raise RunError(f"the checkpoint of step {step} could not be written: {error}") from error
         self.step, self._due_at = step, self._next_deadline()
         self._on_saved()
+
+    def is_only_at_url(self) -> bool:
+        """Return whether the last checkpoint is whole only at the run's URL."""
+        return self.step > 0 and not self._checkpoints.is_local(self.step)
 
     def _next_deadline(self) -> float:
         seconds = self._settings.every_seconds

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from math import prod
@@ -48,13 +49,14 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
     """Train from the latest intact checkpoint, if any; return the final parameters and peak memory in bytes.
 
     Raises:
-        WorkersLost: if workers are lost more than ``engine.retries`` times.
+        WorkersLost: if workers are lost more than ``engine.retries`` times since the last checkpoint.
         KeyboardInterrupt: if the run is interrupted before its last step, after its checkpoint has been saved.
     """
     scenario = session.scenario
     recorder = session.recorder
     saver = RunCheckpointer(recorder.folder, scenario, session.log, session.publish)
     session.last_saved = lambda: saver.step
+    session.is_saved_only_at_url = saver.is_only_at_url
 
     def attempt() -> tuple[dict[str, Tensor] | None, int]:
         with ExitStack() as resources:
@@ -128,7 +130,9 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
 
 
 def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str) -> T:
-    """Call ``attempt`` and return its result, retrying up to ``engine.retries`` times when workers are lost.
+    """Call ``attempt`` and return its result, and repeat it when workers are lost.
+
+    At most ``engine.retries`` attempts are repeated from the same checkpoint, so a run that makes progress can finish.
 
     Args:
         attempt: function that trains from the last checkpoint, or from step 1 if there is none. The result is bitwise
@@ -140,14 +144,17 @@ def retry_on_worker_loss(session: Session, attempt: Callable[[], T], where: str)
     """
     configured = session.scenario.engine.retries
     retries = DEFAULT_RETRIES if configured is None else configured
+    losses = Counter[int]()
     while True:
         try:
             return attempt()
         except WorkersLost as loss:
             raise_if_interrupted()  # the signal that stops this process often ends the workers too
             recoveries = session.extra.setdefault("recoveries", [])
-            if len(recoveries) == retries:
+            saved = session.last_saved()
+            losses[saved] += 1
+            if losses[saved] > retries:
                 raise WorkersLost(f"{loss} (after {retries} restarts, the limit set by engine.retries)") from loss
             rows = session.recorder.steps
             recoveries.append({"after_step": rows[-1]["step"] if rows else 0, "reason": str(loss)})
-            session.log(f"{loss}. Restarting from {where} (retry {len(recoveries)} of {retries})")
+            session.log(f"{loss}. Restarting from {where} (retry {losses[saved]} of {retries})")

@@ -124,9 +124,8 @@ def execute_run(
         if ray_address is not None and scenario.engine.name != "ray":
             session.log(f"ray_address: has no effect with engine {scenario.engine.name!r}; set engine.name to 'ray'")
             ray_address = None
-        session.resume_command = partial(
-            format_resume_command, recorder.folder, scenario, shown, ray_address, hooks.track, changes
-        )
+        options: dict[str, Any] = {"ray_address": ray_address, "track": hooks.track, "changes": changes}
+        session.resume_command = partial(format_resume_command, recorder.folder, scenario, **options)
         stopping = "finishing the current step, then saving; interrupt again to stop at once"
         with (
             defer_signals(lambda name: session.log(f"{name}: {stopping}")),
@@ -189,7 +188,7 @@ def save_on_failure(session: Session, release_folder: Callable[[], None]) -> Ite
         if isinstance(error, (InputError, KeyboardInterrupt)) and not session.has_stepped:
             release_folder()
             if isinstance(error, KeyboardInterrupt) and detect_folder_kind(folder) == "run":
-                raise KeyboardInterrupt(f"interrupted; `{session.resume_command()}` resumes the run") from None
+                raise KeyboardInterrupt(f"interrupted; `{_format_resume(session)}` resumes the run") from None
             raise
         if not rows and (step := read_summary(folder).get("steps") or session.last_saved()):
             details = f"the run did not start again, so {folder} is unchanged"
@@ -221,8 +220,13 @@ def _describe_late_interruption(session: Session) -> str:
     return f"interrupted after the run had finished; its results are saved in {session.recorder.folder}"
 
 
+def _format_resume(session: Session) -> str:
+    """Return the command for the place that has the last checkpoint. A staging folder becomes its URL if it lands."""
+    return session.resume_command(session.display_name if session.is_saved_only_at_url() else str)
+
+
 def _describe_resume(session: Session) -> str:
-    resume = f"`{session.resume_command()}`"
+    resume = f"`{_format_resume(session)}`"
     step = session.last_saved()
     if step == 0:
         return f"{resume} restarts from step 1 because there is no checkpoint"

@@ -47,7 +47,8 @@ class Session:
         last_saved: returns the step of the last checkpoint, or 0 if there is none.
         publish: called after a checkpoint or the final result has been written.
         display_name: returns the display name of the run folder.
-        resume_command: returns the command that resumes the run.
+        resume_command: returns the command that resumes the run, given a function that names its folder.
+        is_saved_only_at_url: returns whether the local folder lacks parts of the last checkpoint.
         hooks: the user's callbacks.
         tracker_logger: forwards the rows and the summary to experiment trackers.
         stopped: whether a callback has stopped the run.
@@ -66,7 +67,8 @@ class Session:
         self.last_saved: Callable[[], int] = lambda: 0
         self.publish: Callable[[], None] = lambda: None
         self.display_name: Callable[[Path], str] = str
-        self.resume_command: Callable[[], str] = lambda: ""
+        self.resume_command: Callable[[Callable[[Path], str]], str] = lambda shown: ""
+        self.is_saved_only_at_url: Callable[[], bool] = lambda: False
         self.hooks = NO_CALLBACKS
         self.tracker_logger = NULL_LOGGER
         #: Whether this session has run a step, not counting steps restored from a checkpoint.
@@ -156,8 +158,8 @@ class Session:
             return
         self._warned_of_the_head = True
         self.log(
-            f"if the cluster's head node is lost, this command exits; `{self.resume_command()}` resumes the run on a "
-            "new head node (update the address if it changes)"
+            f"if the cluster's head node is lost, this command exits; `{self.resume_command(self.display_name)}` "
+            "resumes the run on a new head node (update the address if it changes)"
         )
 
     def add_row(self, step_bytes: int, row: dict[str, Any]) -> None:
@@ -166,6 +168,8 @@ class Session:
         Raises:
             Diverged: if the loss is not finite, unless a callback stops the run at this step.
         """
+        if not self.has_stepped:
+            self.hooks.on_accepted()
         self.has_stepped = True
         row = {**row, **self.count_sent_bytes(step_bytes), "wall_seconds": self.wall_seconds}
         self.recorder.step(row)

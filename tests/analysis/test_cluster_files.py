@@ -176,3 +176,17 @@ def test_the_commands_shown_are_ones_that_simdist_understands(
     message = capsys.readouterr().err
     assert ended.value.code == 2
     assert "Protocol not known: nonsense" in message, message
+
+
+def test_the_slurm_job_can_be_repeated(tmp_path, monkeypatch):
+    from simdist.commands.cli import app
+
+    command = shlex.split((HERE / "slurm.sh").read_text("utf-8"), comments=True)
+    assert command[:3] == ["exec", "simdist", "run"], "Slurm's early signal goes only to the script's own process"
+    command[command.index("--out") + 1] = str(tmp_path)
+    command[command.index("--engine") + 1] = "inline"
+    monkeypatch.chdir(HERE.parents[1])
+    for _ in range(2):
+        with pytest.raises(SystemExit) as ended:
+            app([*command[2:], "--set", "steps=1"], prog_name="simdist")
+        assert ended.value.code == 0

@@ -14,7 +14,7 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
-from simdist.errors import InputError, RunError
+from simdist.errors import InputError, RunError, format_command
 from simdist.files.remote import INDEX_FILE, OWNER_FILE, claim_url, is_url, list_local_files, pull, push, push_file
 from simdist.results.io.staging import open_output, open_results
 
@@ -117,7 +117,7 @@ def test_missing_directories_are_created(run, tmp_path):
 
 def test_no_bucket_is_created(run, monkeypatch):
     """``makedirs`` of s3fs creates a bucket that it cannot find."""
-    store = mock.Mock(**{"cat_file.side_effect": FileNotFoundError, "exists.return_value": False})
+    store = mock.Mock(**{"cat_file.side_effect": FileNotFoundError, "info.side_effect": FileNotFoundError})
     monkeypatch.setattr("fsspec.core.url_to_fs", lambda url: (store, "bucket/run"))
     claim_url("s3://bucket/run", "run")
     assert len(push(run, "s3://bucket/run")) == store.put_file.call_count == 6
@@ -134,7 +134,7 @@ def test_only_what_changed_travels_and_a_summary_never_stands_for_less_than_is_t
     (run / "summary.json").write_text('{"status": "failed"}')
     shutil.rmtree(run / "checkpoints" / "step-2")
     assert push(run, URL) == ["trace.json", "summary.json"]
-    assert Journal.written == ["-summary.json", "trace.json", "-block-0.pt", "-manifest.json", "summary.json"]
+    assert Journal.written == ["-summary.json", "trace.json", "-manifest.json", "-block-0.pt", "summary.json"]
 
 
 def test_what_is_missing_or_torn_there_travels_again(run: Path) -> None:
@@ -305,6 +305,7 @@ def test_a_url_is_one_commands_at_a_time(run: Path, begun: str) -> None:
             shutil.copytree(
                 run, place.local_folder / "point" if begun == "sweep" else place.local_folder, dirs_exist_ok=True
             )
+            place.begin_writing()
             fsspec.filesystem("journal").pipe_file(f"{URL}/{OWNER_FILE}", b"another process")
             Journal.written.clear()
             place.mark_all_pending()
@@ -315,6 +316,30 @@ def test_a_url_is_one_commands_at_a_time(run: Path, begun: str) -> None:
     kept = Path(str(caught.value).rpartition("kept in ")[2])
     assert contents(kept / "point" if begun == "sweep" else kept) == contents(run)
     shutil.rmtree(kept.parent)
+
+
+def test_folder_markers_are_not_files(run: Path, tmp_path: Path) -> None:
+    there = fsspec.filesystem("journal")
+    there.pipe_file(f"{URL}/checkpoints_$folder$", b"")
+    assert claim_url(URL, "run") is False
+    push(run, URL)
+    assert sorted(pull(URL, tmp_path / "copy")) == sorted(contents(run))
+
+
+def test_a_reader_uploads_only_what_it_has_changed(run: Path) -> None:
+    push(run, URL)
+    with open_results(URL) as place:
+        (run / "trace.json").write_text("newer")
+        push(run, URL)
+        (place.local_folder / "report.html").write_text("page")
+    there = fsspec.filesystem("journal")
+    assert [there.cat_file(f"{URL}/{name}") for name in ("trace.json", "report.html")] == [b"newer", b"page"]
+
+
+def test_a_command_in_a_message_quotes_its_url() -> None:
+    with open_output("journal://bucket/my run", "run") as place:
+        shown = place.display(f"`{format_command('resume', place.local_folder)}`")
+    assert shown == "`simdist resume 'journal://bucket/my run'`"
 
 
 def test_a_push_that_is_killed_leaves_a_checkpoint(run: Path) -> None:

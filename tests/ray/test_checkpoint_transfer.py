@@ -2,7 +2,9 @@
 
 import errno
 from collections import Counter
+from contextlib import nullcontext
 from functools import partial
+from unittest import mock
 
 import pytest
 import ray
@@ -11,10 +13,10 @@ from typer.testing import CliRunner
 
 from simdist.commands.cli import app
 from simdist.commands.declarations import training
-from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock
+from simdist.engines.checkpoint_state import SavedBlock, SerializedBlock, select_saved_states, select_workers
 from simdist.errors import RunError
 from simdist.files import block_files
-from simdist.files.remote_parts import RemoteFolder
+from simdist.files.remote_parts import RemoteFolder, RemoteParts
 from simdist.ray import checkpoint_transfer, file_transfer
 from simdist.ray.checkpoint_transfer import CheckpointActor, restore_states, write_states
 from simdist.ray.shared_folder import is_shared, mark_folder
@@ -26,6 +28,10 @@ CHUNK_BYTES = 1500
 SHARED = torch.arange(1000.0)
 
 
+def list_states(workers):
+    return [[SHARED, SHARED + 1 + worker] for worker in workers]
+
+
 class StateActor(CheckpointActor):
     def __init__(self, workers):
         super().__init__()
@@ -35,10 +41,10 @@ class StateActor(CheckpointActor):
         return "id", f"10.0.0.{self.workers[0] % 2}"
 
     def save(self):
-        return SavedBlock(self.workers, "workers", [[SHARED, SHARED + 1 + i] for i in self.workers]).to_bytes()
+        return SavedBlock(self.workers, "workers", list_states(self.workers)).to_bytes()
 
     def restore(self, archives, step):
-        return step, [SavedBlock.from_bytes(archive) for archive in archives]
+        return step, select_saved_states(archives, self.workers, "workers")
 
 
 class LocalGroup:
@@ -79,7 +85,7 @@ def small_sizes(monkeypatch):
 def test_files_pass_through_the_driver_only_if_actors_cannot_reach_them(tmp_path, monkeypatch, shared):
     if not shared:
         monkeypatch.setattr(checkpoint_transfer, "is_shared", lambda marker: False)
-        monkeypatch.setattr(checkpoint_transfer, "digest_file", lambda path: (0, "another file"))
+        monkeypatch.setattr(checkpoint_transfer, "mark_folder", lambda folder: nullcontext(folder / "absent"))
     saving = LocalGroup(range(2), range(2, 3), range(3, 4))
     stored = write_states(saving, tmp_path)
     assert [(workers, bytes(block)) for workers, block in stored] == [(x.workers, x.save()) for x in saving.actors]
@@ -89,30 +95,43 @@ def test_files_pass_through_the_driver_only_if_actors_cannot_reach_them(tmp_path
     assert not any(actor._unwritten for actor in saving.actors)
 
     resuming = LocalGroup(range(1), range(1, 3), range(3, 4))
-    results = restore_states(resuming, [SerializedBlock(*pair) for pair in stored], 7)
-    assert [(step, [block.workers[0] for block in blocks]) for step, blocks in results] == [
-        (7, [0]),
-        (7, [0, 2]),
-        (7, [3]),
-    ]
-    torch.testing.assert_close(results[1][1][1].states, [[SHARED, SHARED + 3]])
-    assert resuming.relayed[2] == (0 if shared else sizes["block-2.pt"] + 2 * 4000)
+    results = restore_states(resuming, [SerializedBlock(*pair) for pair in stored], select_workers, 7)
+    torch.testing.assert_close(results, [(7, list_states(workers)) for workers in resuming.blocks])
+    # An actor gets the shared tensor once, and no tensor of another actor's worker.
+    assert resuming.relayed[0] == (0 if shared else sizes["block-0.pt"] + 2 * 4000)
+    assert resuming.relayed[1] == (0 if shared else sizes["block-0.pt"] + sizes["block-1.pt"] + 3 * 4000)
     assert not any(actor._received for actor in resuming.actors)
+
+
+def save(place, group, step, keep=1):
+    manager = CheckpointManager(place.local_folder, {}, {}, keep=keep)
+    publish = partial(place.publish, place.local_folder)
+    manager.write(step, {}, 0.0, partial(write_states, group), RunHistory([], [], ProgramFile()), publish=publish)
+    publish()
+    return manager
+
+
+def begin_run(place):
+    place.local_folder.mkdir()
+    for name in ("scenario.yaml", "environment.json"):
+        (place.local_folder / name).write_text("{}")
+    place.begin_writing()
 
 
 def save_to_url(url, group, steps):
     with open_output(url, "run") as place:
-        manager = CheckpointManager(place.local_folder, {}, {}, keep=1)
+        begin_run(place)
         for step in steps:
-            manager.write(step, {}, 0.0, partial(write_states, group), RunHistory([], [], ProgramFile()))
-            place.publish(place.local_folder)
+            save(place, group, step)
 
 
 def restore_from_url(url, group):
     with open_results(url, checkpoints=True, parts=False) as place:
         assert not [*place.local_folder.rglob("part-*")]
         checkpoint = CheckpointManager(place.local_folder, {}, {}, keep=1).latest(print)
-        return checkpoint and restore_states(group, [SerializedBlock(*pair) for pair in checkpoint.blocks], 7)
+        return checkpoint and restore_states(
+            group, [SerializedBlock(*pair) for pair in checkpoint.blocks], select_workers, 7
+        )
 
 
 @pytest.mark.parametrize("reachable", [True, False])
@@ -128,11 +147,43 @@ def test_tensors_pass_through_the_driver_only_if_actors_cannot_reach_the_url(tmp
     assert saving.relayed.total() == 2 * (own_bytes + (0 if reachable else 5 * 4000))
 
     resuming = LocalGroup(range(4))
-    ((_, blocks),) = restore_from_url(tmp_path.as_uri(), resuming)
-    states = [state for block in blocks for state in block.states]
-    torch.testing.assert_close(states, [[SHARED, SHARED + 1 + worker] for worker in range(4)])
+    torch.testing.assert_close(restore_from_url(tmp_path.as_uri(), resuming), [(7, list_states(range(4)))])
     assert resuming.relayed.total() == (0 if reachable else 5 * 4000)
     assert all(path.exists() for path in files)
+
+
+def test_an_actor_downloads_each_of_its_tensors_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint_transfer, "is_shared", lambda marker: False)
+    save_to_url(tmp_path.as_uri(), LocalGroup(range(2), range(2, 4)), [1])
+    with mock.patch.object(RemoteParts, "__getitem__", autospec=True, side_effect=RemoteParts.__getitem__) as download:
+        results = restore_from_url(tmp_path.as_uri(), LocalGroup(range(1, 3)))
+    torch.testing.assert_close(results, [(7, list_states(range(1, 3)))])
+    assert download.call_count == 1 + 2
+
+
+def test_a_checkpoint_whose_manifest_cannot_be_uploaded_is_made_whole_locally(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint_transfer, "is_shared", lambda marker: False)
+    group = LocalGroup(range(2))
+    with open_output(tmp_path.as_uri(), "run") as place:
+        begin_run(place)
+        assert not save(place, group, 1).is_local(1)
+        with mock.patch("simdist.results.io.staging.push", side_effect=RunError("expired")):
+            assert save(place, group, 2).is_local(2)
+        assert [path.parent.name for path in tmp_path.rglob("manifest.json")] == ["step-00000001"]
+    assert [path.parent.name for path in tmp_path.rglob("manifest.json")] == ["step-00000002"]
+
+
+def test_only_whole_checkpoints_count_toward_keep(tmp_path):
+    group = LocalGroup(range(1))
+    with open_output(str(tmp_path / "run"), "run") as place:
+        for step in (1, 2):
+            save(place, group, step, keep=2)
+        next(tmp_path.glob("run/checkpoints/*2/part-*")).unlink()
+        kept = []
+        for step in (3, 4):
+            save(place, group, step, keep=2)
+            kept.append(sorted(int(path.name[-1]) for path in tmp_path.glob("run/checkpoints/step-*")))
+    assert kept == [[1, 2, 3], [3, 4]]
 
 
 def test_a_damaged_part_at_the_url_is_never_restored(tmp_path, monkeypatch):
@@ -164,8 +215,8 @@ def test_a_url_is_reachable_only_with_the_drivers_token(tmp_path):
 
 def test_converted_states_are_restored_from_memory():
     part = SerializedBlock(range(1), StateActor(range(1)).save())
-    ((_, (block,)),) = restore_states(LocalGroup(range(1)), [part], 1)
-    torch.testing.assert_close(block.states, [[SHARED, SHARED + 1]])
+    results = restore_states(LocalGroup(range(1)), [part], select_workers, 1)
+    torch.testing.assert_close(results, [(1, list_states(range(1)))])
 
 
 def test_a_full_disk_on_a_node_is_raised_on_the_driver(tmp_path, monkeypatch):

@@ -71,7 +71,7 @@ def begin(folder: Path, *before: str) -> dict[str, Any]:
 def test_a_forked_program_finds_what_a_started_one_does(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     started = begin(tmp_path)
-    with locked_tempdir() as own, fork_server(own) as forked:
+    with locked_tempdir() as own, fork_server(own) as (forked, _):
         found = [begin(tmp_path, *forked) for _ in range(2)]
     assert found[0]["drawn"] != found[1]["drawn"]
     assert [each.pop("loaded") for each in (started, *found)] == [False, True, True]

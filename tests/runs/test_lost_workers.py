@@ -98,12 +98,14 @@ def test_recovery_from_worker_loss_equals_an_uninterrupted_run(
     assert len(re.findall(r"Restarting .*checkpoint", news)) == len(lost)
 
 
-@pytest.mark.slow
-def test_restarts_are_limited_by_engine_retries(call: Call, whole: Path, frail: set[int]) -> None:
-    frail |= {3, 4, 5, 6, 7}
+def test_restarts_from_one_checkpoint_are_limited_by_engine_retries(
+    call: Call, whole: Path, frail: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("simdist.runs.driver.DEFAULT_RETRIES", 1)
+    frail |= {1, 3, 5, 6}
     status, _, news = call("run", whole.with_name("scenario.yaml"), "--quiet", "--out", "lost")
     assert status == 3
-    assert re.search(r"worker 0 is gone in step 6 .*3 restarts.*engine\.retries", news)
+    assert re.search(r"worker 0 is gone in step 6 .*1 restarts.*engine\.retries", news)
     assert "resumes after step 4" in news
     frail.clear()
     assert call("resume", whole.with_name("lost"), "--quiet")[0] == 0

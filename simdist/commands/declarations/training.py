@@ -95,6 +95,7 @@ def demo(
 def run(
     scenario: SCENARIO,
     out: OUT_OR_URL = None,
+    resumes: Annotated[bool, typer.Option("--resume", help="Continue the run in --out, if it holds one.")] = False,
     changes: SET = None,
     sites: SITES = None,
     gpus_per_site: GPUS_PER_SITE = None,
@@ -116,7 +117,7 @@ def run(
     """
     _preload_ray_workers(changes, engine, ray_address)
     with freeze_imports():
-        from simdist.results.io.staging import open_output
+        from simdist.results.io.staging import open_run
         from simdist.runs import runner
         from simdist.runs.callbacks import RunCallbacks
         from simdist.runs.reruns import keep_stored_padding
@@ -124,12 +125,16 @@ def run(
         from simdist.scenario.launch_loading import load_launch
     from simdist.scenario.loading import load_scenario, parse_over, parse_set
 
+    if resumes and out is None:
+        raise InputError("--resume: got no --out; expected the folder or URL in which to start or continue the run")
     placement = parse_sites(sites, gpus_per_site, link, site, cluster)
     overrides = collect_overrides(prepend_network(network, changes), engine)
     fixed = parse_set(overrides)
     networks = parse_over(retime or [], "--retime")
     with _open_source(scenario, [fixed, networks, track], trust):
         if (launch := load_launch(scenario, {})) is not None:
+            if resumes:
+                raise InputError("--resume: got a launched script, which saves its own state; expected a scenario")
             from simdist.commands.relaunch_command import repeat_launch
 
             launch = placement.place(launch, fixed)
@@ -141,18 +146,24 @@ def run(
         check_retiming(resolved, networks)
         if ray_address is not None and (name := resolved.engine.name) != "ray":
             raise InputError(f"--ray-address: got {ray_address!r} with engine {name!r}; expected --engine ray with it")
-        with open_output(out, "run", print_notice) as place:
-            folder = runner.run(
-                resolved,
-                out=place.folder,
-                progress=not quiet,
-                ray_address=ray_address,
-                publish=place.publish,
-                shown=place.display,
-                hooks=RunCallbacks(track=track or ()),
-            )
+        with open_run(out, print_notice, resumes=resumes, parts=ray_address is None) as place:
+            options: dict[str, Any] = {
+                "progress": not quiet,
+                "ray_address": ray_address,
+                "publish": place.publish,
+                "shown": place.display,
+                "hooks": RunCallbacks(track=track or (), on_accepted=place.begin_writing),
+            }
+            if resumes:
+                from simdist.runs.requeue import start_or_resume
+
+                folder = place.local_folder
+                has_trained = start_or_resume(resolved, folder, **options)
+            else:
+                folder = runner.run(resolved, out=place.folder, **options)
+                has_trained = True
             result = _read_result(folder, place.display(folder))
-    typer.echo(f"Run folder: {place.display(folder)}")
+    typer.echo(f"{'Run folder' if has_trained else 'Already finished, nothing to do'}: {place.display(folder)}")
     return _add_retimings(result, out, retime, resolved)
 
 
@@ -190,7 +201,7 @@ def resume(
             ray_address=ray_address,
             publish=place.publish,
             shown=place.display,
-            hooks=RunCallbacks(track=track or ()),
+            hooks=RunCallbacks(track=track or (), on_accepted=place.begin_writing),
         )
         result = _read_result(place.local_folder, run)
     typer.echo(f"Run folder: {run}" if resumed else f"Already finished, nothing to do: {run}")

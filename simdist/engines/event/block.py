@@ -17,9 +17,9 @@ from torch import Tensor
 
 from simdist.communication.descriptors import WaveOps
 from simdist.communication.event_log import StepMetrics
-from simdist.engines.checkpoint_state import Archive
+from simdist.engines.checkpoint_state import Archive, load_workers
 from simdist.engines.codec_selection import COLLECTIVES, WireCodecs, describe_local
-from simdist.engines.event.checkpoint_state import EncodedMessage, PayloadRefs, SavedEventBlock
+from simdist.engines.event.checkpoint_state import EncodedMessage, PayloadRefs, SavedEventBlock, select_event_workers
 from simdist.engines.event.gradient_batches import GradientBatcher
 from simdist.engines.event.payloads import (
     decode_message,
@@ -245,7 +245,9 @@ class EventBlock:
         Raises:
             InputError: If the checkpoint belongs to different workers or a different program.
         """
-        saved = [SavedEventBlock.from_bytes(data, self._device) for data in blocks]
+        workers = range(min(self._runners), max(self._runners) + 1)
+        loaded = load_workers(blocks, workers, select_event_workers, self._device)
+        saved = [SavedEventBlock.from_plain(plain, self._device) for plain in loaded]
         by_index = {worker.worker: worker for block in saved for worker in block.workers}
         for index, runner in self._runners.items():
             if last is not None:

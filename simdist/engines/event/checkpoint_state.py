@@ -8,7 +8,8 @@ program with those results restores it exactly. In-flight payloads are saved as 
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
@@ -90,17 +91,35 @@ class SavedEventBlock:
         Raises:
             InputError: If ``data`` was not written by :meth:`to_bytes`.
         """
-        saved = move_cpu_checkpoint(load_plain_data(data, device), device)
-        try:
+        return cls.from_plain(load_plain_data(data, device), device)
+
+    @classmethod
+    def from_plain(cls, saved: Any, device: torch.device) -> SavedEventBlock:
+        """Return the block for an archive's plain data, or raise InputError if that is something else."""
+        saved = move_cpu_checkpoint(saved, device)
+        with _reject_other_schedules():
             workers = [SavedWorker(*worker) for worker in saved["events"]]
             return cls(
                 [worker._replace(since=[tuple(map(_unpack, wave)) for wave in worker.since]) for worker in workers],
                 {OpPosition(*place): _unpack(x) for place, x in saved["letters"]},
             )
-        except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise InputError(
-                "got states of another kind of schedule; expected states of a non-uniform schedule"
-            ) from error
+
+
+def select_event_workers(saved: Any, workers: Container[int]) -> Any:
+    """Reduce the plain data of a :class:`SavedEventBlock` to some workers and the payloads that they have sent."""
+    with _reject_other_schedules():
+        return {
+            "events": [worker for worker in saved["events"] if SavedWorker(*worker).worker in workers],
+            "letters": [(place, x) for place, x in saved["letters"] if OpPosition(*place).worker in workers],
+        }
+
+
+@contextmanager
+def _reject_other_schedules() -> Iterator[None]:
+    try:
+        yield
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise InputError("got states of another kind of schedule; expected states of a non-uniform schedule") from error
 
 
 #: References to in-flight payloads, keyed by the request that sent them.

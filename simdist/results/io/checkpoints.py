@@ -20,14 +20,18 @@ import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from simdist.compat.checkpoint_manifests import OLD_FORMATS, upgrade_manifest
-from simdist.errors import InputError
+from simdist.errors import InputError, RunError
 from simdist.files.block_files import BLOCK_FILE, FileDigest, StoredBlock, digest_file, is_part
-from simdist.files.remote_parts import RemoteParts, find_remote_folder, link_folder
+from simdist.files.folder_format import read_json_or_empty
+from simdist.files.remote_parts import RemoteFolder, RemoteParts, find_remote_folder, link_folder
 from simdist.results.io.atomic import TEMP_SUFFIX, atomic_folder, remove_path, sync, write_whole
 from simdist.results.io.operation_log import Recording, read_program, write_program
 from simdist.results.io.recorder import read_rows, write_diagnostics, write_steps
@@ -133,12 +137,14 @@ class CheckpointManager:
         write_states: Callable[[Path], Sequence[tuple[range, StoredBlock]]],
         recorded: RunHistory,
         spared: int = 0,
+        publish: Callable[[], None] = lambda: None,
     ) -> None:
-        """Write a checkpoint; keep only the ``keep`` newest, and delete later ones left by an abandoned attempt.
+        """Write a checkpoint that is whole on this disk or at the run's URL, and then remove those that it replaces.
 
         Args:
             write_states: stores the workers' states in the given folder, and returns where each range of workers is.
             spared: also keep the newest checkpoint up to this step.
+            publish: uploads the run's folder. It is called if actors have stored parts at the URL, to complete them.
 
         Raises:
             OSError: if writing fails, for example on a full disk. Earlier checkpoints are left untouched.
@@ -146,8 +152,34 @@ class CheckpointManager:
         self.folder.mkdir(parents=True, exist_ok=True)
         for stale in self.folder.glob(f".step-*{TEMP_SUFFIX}"):
             remove_path(stale)
-        target = self.folder / f"step-{step:08d}"
-        with atomic_folder(target) as draft, link_folder(draft, find_remote_folder(target)):
+        target = self._locate(step)
+        fields = {"step": step, "scenario": redact_data(self._scenario), "code": self._code, "clock": clock}
+        store = partial(self._store, target, {**fields, "wall_seconds": wall_seconds}, write_states, recorded)
+        remote = find_remote_folder(target)
+        store(remote)
+        if remote is not None and not self.is_local(step):
+            publish()
+            if not _is_whole(target):  # the URL has the parts but not the rest, so collect everything here
+                shutil.rmtree(target)
+                store(replace(remote, accepts_parts=False))
+        self._prune(target, min(spared, step))
+
+    def is_local(self, step: int) -> bool:
+        """Return whether the checkpoint of ``step`` has all its files on this disk."""
+        return all((self._locate(step) / name).exists() for name in _list_files(self._locate(step)))
+
+    def _locate(self, step: int) -> Path:
+        return self.folder / f"step-{step:08d}"
+
+    def _store(
+        self,
+        target: Path,
+        fields: dict[str, Any],
+        write_states: Callable[[Path], Sequence[tuple[range, StoredBlock]]],
+        recorded: RunHistory,
+        remote: RemoteFolder | None,
+    ) -> None:
+        with atomic_folder(target) as draft, link_folder(draft, remote):
             write_steps(draft / "steps.parquet", recorded.steps)
             write_diagnostics(draft / "diagnostics.parquet", recorded.diagnostics)
             write_program(draft / "program.json", recorded.program)
@@ -158,11 +190,7 @@ class CheckpointManager:
             files |= {name: digest for _, block in blocks for name, digest in block.files.items()}
             manifest = {
                 "format": FORMAT,
-                "step": step,
-                "scenario": redact_data(self._scenario),
-                "code": self._code,
-                "clock": clock,
-                "wall_seconds": wall_seconds,
+                **fields,
                 "workers": [[workers.start, workers.stop] for workers, _ in blocks],
                 "parts": [block.parts for _, block in blocks],
                 "files": files,
@@ -170,11 +198,16 @@ class CheckpointManager:
             write_whole(draft / _MANIFEST, (json.dumps(manifest, indent=1) + "\n").encode())
             sync(draft)
         sync(self.folder)
+
+    def _prune(self, newest: Path, spared: int) -> None:
+        """Remove what precedes the ``keep`` newest whole checkpoints, and later ones from an abandoned attempt."""
         folders = self._list_folders()
-        end = folders.index(target) + 1
-        kept = self._list_folders(min(spared, step))[-1:]
-        for old in (*folders[end:], *folders[: max(0, end - self._keep)]):
-            if old not in kept:
+        end = folders.index(newest) + 1
+        whole = [newest, *islice(filter(_is_whole, reversed(folders[: end - 1])), self._keep - 1)]
+        first = folders.index(whole[-1]) if len(whole) == self._keep else 0
+        kept = next(filter(_is_whole, reversed(self._list_folders(spared))), None)
+        for old in (*folders[end:], *folders[:first]):
+            if old != kept:
                 shutil.rmtree(old, ignore_errors=True)
 
     def latest(self, tell: Callable[[str], None]) -> Checkpoint | None:
@@ -240,6 +273,22 @@ class CheckpointManager:
             raise CorruptCheckpointError(f"its files are intact, but {error}") from error
         fields = {key: manifest[key] for key in ("step", "scenario", "code", "clock", "wall_seconds", "format")}
         return Checkpoint(folder, blocks=blocks, recorded=recorded, **fields)
+
+
+def _list_files(folder: Path) -> list[str]:
+    """Return the names of all files of a checkpoint, as far as its manifest can be read."""
+    return [_MANIFEST, *read_json_or_empty(folder / _MANIFEST).get("files", ())]
+
+
+def _is_whole(folder: Path) -> bool:
+    """Return whether all files of a checkpoint are on this disk, or are confirmed to be at the run's URL."""
+    names = _list_files(folder)
+    if all((folder / name).exists() for name in names):
+        return True
+    remote = find_remote_folder(folder)
+    with suppress(RunError):
+        return remote is not None and remote.accepts_parts and remote.list_sizes().keys() >= {*names}
+    return False
 
 
 def _read_manifest(folder: Path) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from simdist.errors import InputError, RunError
+from simdist.errors import RESUME_ADVICE, InputError, RunError
 from simdist.files.folder_format import check_folder, read_json_or_empty
 from simdist.results.io.atomic import TEMP_SUFFIX, remove_path, write_text_atomically
 
@@ -176,6 +176,7 @@ def _check_resumable(path: Path, kind: FolderKind, several: bool, advice: str) -
         )
     multi_run = kind in ("study", "tuning") or (path / "sweep.yaml").is_file()
     if existing != kind or not several or not multi_run:
+        advice += RESUME_ADVICE if existing == kind == "run" else ""
         raise InputError(f"--out: got {str(path)!r}, which already holds a {existing}; expected a new folder: {advice}")
 
 

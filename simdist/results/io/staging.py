@@ -1,27 +1,44 @@
 """Output locations: a local folder, or a remote URL with a local staging folder.
 
 Commands always write locally. For a URL, completed files are uploaded after each checkpoint, after each run of a sweep,
-and when the command ends, even on failure.
+and when the command ends, even on failure. A command becomes the URL's writer only with its first upload, so one that
+is refused changes nothing there. Messages name the staging folder, which becomes the URL once the last upload succeeds.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from pathlib import Path, PurePosixPath
 from typing import Literal
 
 from simdist.errors import InputError, RunError, SimdistError
 from simdist.files.block_files import is_part
-from simdist.files.remote import check_ownership, claim_url, get_basename, is_url, pull, push, push_file, take_ownership
-from simdist.files.remote_parts import describe_owned_url, link_folder, list_remote_parts
+from simdist.files.remote import (
+    check_ownership,
+    claim_url,
+    get_basename,
+    get_owner_token,
+    identify_contents,
+    is_url,
+    list_local_files,
+    open_url_folder,
+    pull,
+    push,
+    push_file,
+    take_ownership,
+    translate_errors,
+)
+from simdist.files.remote_parts import RemoteFolder, link_folder, list_remote_parts, update_link
 from simdist.machine.tempdirs import keep_tempdir, locked_tempdir
 from simdist.results.io.model_files import WEIGHTS_PATH
 from simdist.results.io.output_folder import detect_folder_kind
 from simdist.results.io.schemas import read_summary
-from simdist.url_redaction import redact
+from simdist.url_redaction import redact, restore_data
 
 #: the files needed to determine which runs of a sweep are finished
 _STATUS_FILES = ("sweep.yaml", "scenario.yaml", "environment.json", "summary.json")
@@ -45,6 +62,11 @@ class OutputLocation:
         self._tell = tell
         # names that still need uploading: runs of a sweep, or "." for the whole folder
         self._pending: set[str] = set()
+        #: Whether the command must become the URL's writer before it uploads, and whether it has.
+        self._is_exclusive = False
+        self._is_owner = False
+        #: The modification time and size of each file right after its download.
+        self._downloaded: dict[Path, tuple[int, int]] = {}
 
     @property
     def local_folder(self) -> Path:
@@ -58,7 +80,13 @@ class OutputLocation:
             return str(text)
         path, mark, query = redact(self.url).partition("?")
         local_path = re.escape(str(self.folder)) + r"((?:/[\w.,=+/-]*\w)?)"
-        return re.sub(local_path, lambda match: f"{path.rstrip('/')}{match[1]}{mark}{query}", str(text))
+
+        def locate(below: str) -> str:
+            return f"{path.rstrip('/')}{below}{mark}{query}"
+
+        in_command = rf"(?<=simdist resume )('?){local_path}\1"
+        quoted = re.sub(in_command, lambda match: shlex.quote(locate(match[2])), str(text))
+        return re.sub(local_path, lambda match: locate(match[1]), quoted)
 
     def publish(self, changed: Path) -> None:
         """Upload a completed result while the command runs; on failure, warn and retry with the next upload.
@@ -70,10 +98,19 @@ class OutputLocation:
             return
         whole = detect_folder_kind(self.folder) != "sweep"
         self._pending.add("." if whole else changed.relative_to(self.folder).parts[0])
+        self._push_or_warn(mirror=True)
+
+    def begin_writing(self) -> None:
+        """Become the URL's writer and upload the run's settings, once it can no longer be refused."""
+        if self.url is not None:
+            self._pending.add(".")
+            self._push_or_warn(mirror=False)  # the previous writer may have added a checkpoint since the download
+
+    def _push_or_warn(self, *, mirror: bool) -> None:
         try:
-            self.push()
+            self.push(mirror=mirror)
         except SimdistError as error:
-            keep_tempdir(self.folder.parent)  # the staging folder holds the only copy
+            keep_tempdir(self.local_folder.parent)  # the staging folder holds the only copy
             self._tell(f"{error}. Continuing; the upload is retried with the next results and at the end")
 
     def push(self, *, mirror: bool = True) -> None:
@@ -85,17 +122,41 @@ class OutputLocation:
         Raises:
             RunError: if the upload fails.
         """
-        if self.url is None or self.folder is None:
+        if self.url is None or self.folder is None or not self._pending:
             return
-        if self._pending:
-            check_ownership(self.url)
+        update_link(self.folder, accepts_parts=False)
+        if self._is_exclusive and not self._is_owner:
+            take_ownership(self.url)
+            self._is_owner = True
+        check_ownership(self.url)
+        skipped = set() if mirror else {path for path, _ in self._downloaded.items() & self._describe_files().items()}
         for name in sorted(self._pending):
             here = self.folder / name
             if here.is_dir():
-                push(here, self.url, mirror=mirror, below=name, uploaded=list_remote_parts(here))
-            elif here.is_file():
+                push(here, self.url, mirror=mirror, below=name, uploaded=list_remote_parts(here), skipped=skipped)
+            elif here.is_file() and here not in skipped:
                 push_file(here, self.url, below=name)
             self._pending.discard(name)
+        update_link(self.folder, token=get_owner_token(self.url), accepts_parts=self._is_owner)
+
+    def _describe_files(self) -> dict[Path, tuple[int, int]]:
+        paths = (self.local_folder / name for name in list_local_files(self.local_folder))
+        return {path: (status.st_mtime_ns, status.st_size) for path in paths for status in [path.stat()]}
+
+    def _finish(self, *, is_refused: bool, wholly: bool) -> str:
+        """Upload what the command has changed; return an error message, or an empty string on success."""
+        has_begun = self._is_owner or self._pending
+        if has_begun or not (is_refused or self._describe_files() == self._downloaded):
+            if wholly:
+                self.mark_all_pending()
+            try:
+                self.push(mirror=self._is_exclusive)
+            except SimdistError as error:
+                keep_tempdir(self.local_folder.parent)
+                return f"{error}. The results are kept in {self.local_folder}"
+        # Explicitly, because an earlier failure may have exempted the folder from cleanup.
+        shutil.rmtree(self.local_folder.parent, ignore_errors=True)
+        return ""
 
     def mark_all_pending(self) -> None:
         """Mark the whole folder as pending upload."""
@@ -139,7 +200,7 @@ def open_output(
             if read_summary(point.parent).get("status") != "done":
                 pull(out, point.parent, below=point.parent.name)
 
-    with _staged(out, tell, prepare, mirror=True, wholly=kind == "run") as location:
+    with _staged(out, tell, prepare, exclusive=True, wholly=kind == "run") as location:
         yield location
 
 
@@ -169,13 +230,18 @@ def open_results(
     def is_wanted(name: str) -> bool:
         return not holds_weights(name) or (checkpoints and (parts or not is_part(name.rpartition("/")[2])))
 
-    def prepare(folder: Path) -> None:
-        pull(where, folder, is_wanted)
-        if checkpoints:  # the run will be resumed, so become the URL's writer
-            take_ownership(where)
-
-    with _staged(where, tell, prepare, mirror=checkpoints, wholly=True) as location:
+    prepare = partial(pull, where, wanted=is_wanted)
+    with _staged(where, tell, prepare, exclusive=checkpoints, wholly=True) as location:
         yield location
+
+
+def open_run(
+    out: str | None, tell: Callable[[str], None], *, resumes: bool, parts: bool
+) -> AbstractContextManager[OutputLocation]:
+    """Return :func:`open_results` with checkpoints if ``resumes`` and a URL holds a run, else :func:`open_output`."""
+    if resumes and out is not None and is_url(out) and identify_contents(out) == "run":
+        return open_results(out, tell, checkpoints=True, parts=parts)
+    return open_output(out, "run", tell)
 
 
 @contextmanager
@@ -208,37 +274,36 @@ def open_all_results(
 
 @contextmanager
 def _staged(
-    url: str, tell: Callable[[str], None], prepare: Callable[[Path], None], *, mirror: bool, wholly: bool
+    url: str, tell: Callable[[str], None], prepare: Callable[[Path], object], *, exclusive: bool, wholly: bool
 ) -> Iterator[OutputLocation]:
-    """Yield a temporary staging folder for a URL and upload it on exit; keep the folder if the upload fails."""
+    """Yield a temporary staging folder for a URL and upload it on exit; keep the folder if the upload fails.
+
+    Args:
+        prepare: downloads what the command needs to the given folder.
+        exclusive: whether the command trains, and so takes the URL over and removes what it has deleted locally.
+        wholly: whether all of the folder is uploaded on exit, and not only what was published.
+    """
     with locked_tempdir() as temp_dir:
         # keep the URL's base name, because tables name runs by their folder
         location = OutputLocation(temp_dir / (get_basename(url) or "results"), url, tell)
-
-        def land() -> str:
-            """Upload the results; return an error message, or an empty string on success."""
-            if wholly:
-                location.mark_all_pending()
-            try:
-                location.push(mirror=mirror)
-            except SimdistError as error:
-                keep_tempdir(temp_dir)
-                return f"{error}. The results are kept in {location.local_folder}"
-            shutil.rmtree(temp_dir, ignore_errors=True)  # explicitly, because an earlier failure may have called keep()
-            return ""
-
+        location._is_exclusive = exclusive
         prepare(location.local_folder)
+        location._downloaded = location._describe_files()
+        remote = None
+        if exclusive and wholly:  # a sweep copies checkpoints between its runs, so they must be whole on its disk
+            with translate_errors(url, "read", InputError):
+                remote = RemoteFolder(restore_data(url), open_url_folder(url).read_owner(), PurePosixPath())
         try:
-            # A sweep copies checkpoints between its runs, so they must be whole on its disk.
-            with link_folder(location.local_folder, describe_owned_url(url) if wholly else None):
+            with link_folder(location.local_folder, remote):
                 yield location
         except BaseException as error:
-            failure = land()
+            failure = location._finish(is_refused=isinstance(error, InputError), wholly=wholly)
             if isinstance(error, (SimdistError, KeyboardInterrupt)):
                 rebuild = error.with_message if isinstance(error, SimdistError) else type(error)
-                raise rebuild("\n".join(filter(None, [location.display(str(error)), failure]))) from error
+                message = f"{error}\n{failure}".strip() if failure else location.display(str(error))
+                raise rebuild(message) from error
             if failure:
                 tell(failure)
             raise
-        if failure := land():
+        if failure := location._finish(is_refused=False, wholly=wholly):
             raise RunError(failure)

@@ -106,7 +106,7 @@ def is_point_finished(
     if (kind := detect_folder_kind(folder)) != "run":
         contents = f"a {kind}" if kind else "files that simdist did not create"
         raise InputError(
-            f"--out: got {str(folder)!r}, which contains {contents}; expected a run of this sweep, or an empty folder"
+            f"--out: got {str(folder)!r}, which contains {contents}; expected the same run, or an empty folder"
         )
     summary = read_summary(folder)
     done = summary.get("status") == "done" and summary.get("steps", wanted["steps"]) >= wanted["steps"]
