@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping
-from copy import deepcopy
 from operator import is_
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import torch
 from torch import Tensor
@@ -35,7 +34,7 @@ class StateViews:
             for name, x in stack.state._asdict().items()
         }
         self._initial: dict[Tensor, Any] | None = {
-            param: tree_map_only(Tensor, _copy_compactly, to_plain(entry)) | deepcopy(to_plain(extras.get(param, {})))
+            param: tree_map_only(Tensor, _copy_compactly, to_plain(entry) | to_plain(extras.get(param, {})))
             for param, entry in split_state(stack).items()
         }
         self._extra_keys = {param: list(entry) for param, entry in extras.items()}
@@ -46,7 +45,8 @@ class StateViews:
     def copy_extras(self, param: Tensor) -> dict[str, Any]:
         """Return the initial extras of a parameter. They are available until the first step."""
         assert self._initial is not None
-        return {key: deepcopy(self._initial[param][key]) for key in self._extra_keys.get(param, ())}
+        extras = {key: self._initial[param][key] for key in self._extra_keys.get(param, ())}
+        return cast("dict[str, Any]", tree_map_only(Tensor, Tensor.clone, extras))
 
     def __getstate__(self) -> dict[str, Any]:
         # pickle would turn each view into a separate copy of the whole stack.

@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -89,9 +90,9 @@ def read_memory(key: str) -> int:
     return 1024 * next(int(line.split()[1]) for line in lines if line.startswith(key))
 
 
-def measure(rank: int, name: str, width: int, depth: int, folder: Path) -> None:
+def measure(name: str, width: int, depth: int) -> None:
     """Train one rank, and print the results on the first."""
-    dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=RANKS)
+    rank = dist.get_rank()
     torch.manual_seed(0)
     vocabulary = 8 * width
     blocks = [Block(width) for _ in range(depth)]
@@ -118,16 +119,21 @@ def measure(rank: int, name: str, width: int, depth: int, folder: Path) -> None:
     weights = sum(param.nbytes for param in model.parameters())
     if rank == 0:
         print(json.dumps({"step_seconds": seconds, "added_bytes": read_memory("VmHWM") - before, "weights": weights}))
-    dist.destroy_process_group()
 
 
-def main(name: str, width: int, depth: int, folder: Path) -> None:
-    """Run both ranks."""
+def run_ranks(work: Callable[[], None], folder: Path) -> None:
+    """Call ``work`` on both ranks, which meet in ``folder``, and exit."""
+
+    def join_and_work(rank: int) -> None:
+        dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=RANKS)
+        work()
+        dist.destroy_process_group()
+
     ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**15)  # freed tensors then leave the resident set
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch._dynamo.config.disable = True  # microsoft/dion compiles for GPUs, and ours does not
     context = multiprocessing.get_context("fork")
-    ranks = [context.Process(target=measure, args=(rank, name, width, depth, folder)) for rank in range(RANKS)]
+    ranks = [context.Process(target=join_and_work, args=(rank,)) for rank in range(RANKS)]
     for process in ranks:
         process.start()
     for process in ranks:
@@ -136,4 +142,4 @@ def main(name: str, width: int, depth: int, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), Path(sys.argv[4]))
+    run_ranks(partial(measure, sys.argv[1], int(sys.argv[2]), int(sys.argv[3])), Path(sys.argv[4]))
