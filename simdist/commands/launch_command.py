@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from simdist.errors import InputError, format_command
-from simdist.launcher.driver.caveats import describe_caveats, find_launch_range
+from simdist.launcher.driver.caveats import describe_caveats, find_launch_range, omits_most_bytes
 from simdist.launcher.driver.execution import launch_script
 from simdist.launcher.driver.host_limit import describe_host_limit
 from simdist.machine.terminal import print_notice
@@ -20,6 +20,7 @@ from simdist.runs.resume_validation import check_timing_keys
 from simdist.runs.retime.run_bottleneck import find_run_bottleneck
 from simdist.runs.retime.runner import retime_run
 from simdist.runs.sweep.grid import expand_grid
+from simdist.scenario.launch_loading import load_launch
 from simdist.scenario.launch_settings import LaunchSettings
 from simdist.scenario.overrides import override
 from simdist.timing.compute.uncertainty import is_estimated
@@ -61,6 +62,7 @@ def run_launch(
     stdout = 2 if as_json else None
     folder = launch_script(settings, out, ray_address=ray_address, stdout=stdout, log=print_notice, measured=measured)
     summary = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
+    settings = load_launch(folder, {}) or settings  # the launch may have changed the workers and the speed
     retimed = retime_run(folder, over, finds_bottlenecks=True) if over else None
     rows = retimed.rows if retimed else [({}, summary)]
     bottlenecks = retimed.bottlenecks if retimed else [find_run_bottleneck(folder, settings)]
@@ -89,7 +91,9 @@ def describe_launch(summary: Mapping[str, Any], settings: LaunchSettings, bottle
     where = f"{summary['workers']} workers {_describe_links(settings)}"
     lines = _describe_curve(summary, where) if summary.get("imported_losses") else _describe_steps(summary, where)
     lines[1:1] = describe_caveats(summary) + describe_host_limit(summary, settings.compute)
-    if bottleneck is not None and summary["simulated_seconds"]:
+    if omits_most_bytes(summary):
+        lines.insert(1, "Most bytes were left out, so the real step takes longer, and its bottleneck is unknown.")
+    elif bottleneck is not None and summary["simulated_seconds"]:
         lines.insert(1, bottleneck.describe())
     if groups := summary.get("isolated_groups"):
         lines.insert(1, f"This is a lower bound: --max-steps came before {groups} groups of ranks synchronized.")

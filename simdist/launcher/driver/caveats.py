@@ -23,6 +23,8 @@ _MAX_SILENT_SHARE = 0.1
 _MAX_LINES = 3
 #: Beyond this many bytes per step, the collectives of other threads carry more than metrics.
 _MAX_BACKGROUND_BYTES = 4096
+#: Initializing the weights and the optimizer explains a first step that computes up to so many times as long.
+_MAX_SETUP_RATIO = 5
 _SUBJECTS = {
     "float32": "float32 matmuls take",
     "unfused_attention": "Unfused attention takes",
@@ -65,6 +67,21 @@ def summarize_caveats(
     caveats = assess_caveats({**summary, "caveats": entries.values()}, conditions)
     advice = [_ADVICE[entry["kind"]] for entry in caveats if entry["kind"] in _ADVICE and _list_large_shares(entry)]
     return {"caveats": caveats, "notes": [*summary["notes"], *advice]}
+
+
+def omits_most_bytes(summary: Mapping[str, Any]) -> bool:
+    """Return whether the collectives of other threads, which are not timed, outweigh those of the main thread."""
+    counted = summary["sent_bytes_total"] / summary["workers"]
+    return bool(summary.get("background_bytes", 0) > max(counted, _MAX_BACKGROUND_BYTES * summary["steps"]))
+
+
+def review_first_step(summary: Mapping[str, Any], first_seconds: float) -> list[str]:
+    """Return a note if step 1, whose computation takes ``first_seconds``, does much work that the means leave out."""
+    steady = summary["steady_means"]["compute_seconds_per_step"]
+    if summary["steady_steps"]["first"] == 1 or not 0 < _MAX_SETUP_RATIO * steady < first_seconds:
+        return []
+    fact = f"step 1 computes {first_seconds / steady:,.0f} times as long as the later steps, and is left out"
+    return [f"{fact} of the step time. If that work recurs, as the SVDs of GaLore do, run several of its periods"]
 
 
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:

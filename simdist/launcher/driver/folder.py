@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from simdist.errors import InputError, RunError
-from simdist.launcher.driver.caveats import summarize_caveats
+from simdist.launcher.driver.caveats import review_first_step, summarize_caveats
 from simdist.launcher.driver.host_limit import count_eager_calls
 from simdist.launcher.driver.record import LaunchRecord
 from simdist.launcher.protocol import StepRecord
@@ -114,6 +114,8 @@ class LaunchFolder:
         }
         if summary["status"] == "done" and (note := summary.get("steady_steps", {}).get("note")):
             summary["notes"] = [*summary["notes"], note]
+        if summary["status"] == "done" and rows:
+            summary["notes"] = [*summary["notes"], *review_first_step(summary, rows[0]["compute_seconds"])]
         counts = len(rows), len(rows) - count_warmup_steps(rows)
         was_cut = summary["status"] == "done" and settings.launch.max_steps in counts
         if was_cut and (groups := count_isolated_groups(ledger, SteadySteps(**summary["steady_steps"]))) > 1:

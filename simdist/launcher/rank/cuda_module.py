@@ -15,6 +15,7 @@ from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_device import CudaDevice
 from simdist.launcher.rank.cuda_dtensor import ShardedRandomState
 from simdist.launcher.rank.cuda_identity import build_queries, describe_device, report_libraries
+from simdist.launcher.rank.cuda_patches import is_script_call
 from simdist.launcher.shapes.memory import MemoryMeter
 
 #: Functions that manage the caching allocator, the driver or a profiler, and have no effect on results.
@@ -23,6 +24,7 @@ _HOUSEKEEPING = (
     *("reset_accumulated_host_memory_stats", "reset_peak_host_memory_stats"),
     *("reset_accumulated_memory_stats", "_record_memory_history", "_set_allocator_settings"),
 )
+_HOUSEKEEPING_BINDINGS = ("_cuda_clearCublasWorkspaces", "_cuda_emptyCache", "_cuda_attach_out_of_memory_observer")
 
 
 def replace_cuda_module(
@@ -56,6 +58,19 @@ def replace_cuda_module(
     vars(cuda.profiler).update(start=_ignore, stop=_ignore)
     # With a CUDA build of torch, this would choose the GPU for default meshes and barriers.
     torch._C._get_accelerator = lambda check=False: torch.device("cpu")
+    if context.spec.cuda_available:
+        vars(torch._C)["__getattr__"] = _find_binding
+
+
+def _find_binding(name: str) -> Callable[..., Any]:
+    """Return a stand-in for a CUDA binding that this build lacks, because packages look these up when imported."""
+    if not (name.startswith("_cuda_") and is_script_call()):
+        raise AttributeError(f"module 'torch._C' has no attribute {name!r}")
+
+    def reject(*args: Any, **kwargs: Any) -> NoReturn:
+        raise ProgramError(f"torch._C.{name} needs a real CUDA device")
+
+    return _ignore if name in _HOUSEKEEPING_BINDINGS else reject
 
 
 def _build_selectors(state: CudaDevice) -> dict[str, Any]:

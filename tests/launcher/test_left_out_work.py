@@ -1,0 +1,45 @@
+"""A launch says what its answer leaves out, and describes the ranks that the script has really started."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import simdist
+from tests.runs.resumed_runs import call
+
+__all__ = ["call"]  # a fixture
+pytestmark = pytest.mark.usefixtures("warm_host")
+
+SCRIPTS = Path(__file__).with_name("scripts")
+SPAWNING = """
+import torch
+
+def work(rank):
+    torch.distributed.init_process_group("gloo", "file://" + __file__ + ".store", rank=rank, world_size=2)
+    torch.distributed.all_reduce(torch.ones(8))
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(work, nprocs=2, start_method="fork")
+"""
+
+
+@pytest.mark.parametrize("size", [1, 4096])
+def test_much_work_in_the_first_step_is_named(tmp_path, size):
+    settings = {"compute.device": "cpu-core"} if size > 1 else {}
+    run = simdist.launch(SCRIPTS / "one_off_work.py", [size], workers=1, out=tmp_path / "run", settings=settings)
+    assert any("step 1 computes" in note for note in run.summary["notes"]) == (size > 1)
+
+
+@pytest.mark.parametrize(("length", "is_most"), [(1, False), (2048, True)])
+def test_no_bottleneck_is_named_if_most_bytes_are_left_out(call, length, is_most):
+    status, printed, _ = call("launch", "--workers", 2, SCRIPTS / "background.py", length, "thread")
+    assert status == 0
+    assert ("Most bytes" in printed.strip().splitlines()[1]) == is_most
+    assert ("Bottleneck:" in printed) != is_most
+
+
+def test_one_worker_adopts_the_ranks_that_the_script_starts(call):
+    Path("train.py").write_text(SPAWNING)
+    status, printed, _ = call("launch", "--workers", 1, "--json", "train.py")
+    assert (status, json.loads(printed)["workers"]) == (0, 2)
