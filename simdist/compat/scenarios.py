@@ -49,15 +49,16 @@ def upgrade_stored_scenario(data: Mapping[str, Any], warn: bool = False) -> dict
     return pin_bucket_order(translate_keys(pin_release_behavior(data), warn))
 
 
-def pin_bucket_order(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return stored settings with the ``overlap.in_turn`` of their times: release 0.5 let no bucket wait for another.
-
-    This is for reading and retiming. A run that is resumed or repeated is timed like a new one, from its first step.
-    """
+def find_bucket_order(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the override that keeps the times of stored settings: release 0.5 let no bucket wait for another."""
     overlap = stored.get("overlap")
-    if not isinstance(overlap, Mapping) or overlap.get("policy") != "dataflow":
-        return stored
-    return {**stored, "overlap": {**overlap, "in_turn": overlap.get("in_turn", False)}}
+    is_older = isinstance(overlap, Mapping) and overlap.get("policy") == "dataflow" and "in_turn" not in overlap
+    return {"overlap.in_turn": False} if is_older else {}
+
+
+def pin_bucket_order(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return stored settings with the override of :func:`find_bucket_order`."""
+    return {**stored, "overlap": {**stored["overlap"], "in_turn": False}} if find_bucket_order(stored) else stored
 
 
 def pin_release_behavior(data: Any) -> Any:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from simdist.compat.padded_runs import needs_padding
 from simdist.compat.resumed_inputs import explain_old_hash, find_former_defaults
+from simdist.compat.scenarios import find_bucket_order
 from simdist.errors import InputError, format_command
 from simdist.files.folder_format import check_folder
 from simdist.machine.signals import handle_signals
@@ -85,7 +86,8 @@ def resume(
                 f"{', '.join((*sections, 'mesh', *BATCH_KEYS))}"
             )
     with lock_folder(folder):
-        scenario = override(load_scenario(str(folder / "scenario.yaml")), changes)
+        stored = load_scenario(str(folder / "scenario.yaml"))
+        scenario = override(override(stored, find_bucket_order(read_yaml(folder / "scenario.yaml"))), changes)
         try:
             return resume_locked(
                 folder,

@@ -45,7 +45,10 @@ def test_four_bit_recipe_sends_touched_rows_only_beside_a_separate_head(tied, mo
 def test_unsharded_muon_repeats_its_work_if_that_is_faster(monkeypatch, shards, bandwidth, form):
     monkeypatch.setattr(ranking, "list_candidates", lambda *_: CANDIDATES[:2])
     network = {"topology": "sites", "site_size": shards, "bandwidth": bandwidth, "latency": "0s"}
-    scenario = build_scenario({"mesh.shards": shards, "network": network, "workload.depth": 2})
+    # Slow Newton-Schulz iterations make the shared work worth a second exchange on a fast link.
+    scenario = build_scenario(
+        {"mesh.shards": shards, "network": network, "workload.depth": 2, "compute.products": 0.02}
+    )
     rows = {row.candidate.label: row for row in ranking.rank_methods(scenario, given=["mesh.shards"]).methods}
     assert rows["Muon"].plan.scenario.optimizer.form == form
     assert rows["Muon"].candidate.settings.get("optimizer.form", "owner") == form

@@ -162,7 +162,8 @@ DEPENDENCIES = [
 @pytest.mark.parametrize(("changes", "dependencies"), DEPENDENCIES, ids=str)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_method_waits_for_the_latency_once_for_each_dependent_message(changes, dependencies, shards):
-    estimate = plan_cycle(2, shards, **changes, **BETTER, **{"network.latency": 10})
+    # Buckets that take turns would each add a latency.
+    estimate = plan_cycle(2, shards, **changes, **BETTER, **{"network.latency": 10, "overlap.in_turn": False})
     longer = retime_step(estimate, override(estimate.scenario, {"network.latency": 11}))
     assert (longer - estimate.step_seconds) * estimate.steps == pytest.approx(dependencies, abs=0.01)
     # Messages for halves of a tensor each have a header of their own.
