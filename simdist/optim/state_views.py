@@ -34,7 +34,7 @@ class StateViews:
             for name, x in stack.state._asdict().items()
         }
         self._initial: dict[Tensor, Any] | None = {
-            param: tree_map_only(Tensor, _copy_compactly, to_plain(entry) | to_plain(extras.get(param, {})))
+            param: tree_map_only(Tensor, _copy_compactly, to_plain({**entry, **extras.get(param, {})}))
             for param, entry in split_state(stack).items()
         }
         self._extra_keys = {param: list(entry) for param, entry in extras.items()}

@@ -50,7 +50,7 @@ def train(method: str, config: dict[str, int]) -> int:
     gc.collect()
     before = read_memory("VmRSS")
     Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")  # resets the peak
-    llama = AutoModelForCausalLM.from_config(AutoConfig.for_model("llama", **config))  # type: ignore[no-untyped-call]
+    llama = AutoModelForCausalLM.from_config(AutoConfig.for_model("llama", **config))
     model = DistributedDataParallel(llama)
     optimizer, _ = build_optimizer(scenario, model)
     for _ in range(scenario.steps):
