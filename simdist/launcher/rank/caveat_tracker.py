@@ -75,17 +75,17 @@ class CaveatTracker:
         """Take in a kernel that did not run, or that runs on the host."""
         self._bytes[kind, find_script_line()] += memory_bytes
 
-    def add_traffic(self, result: Tensor, memory_bytes: int) -> None:
-        """Take in an operator without FLOPs."""
-        if self.holds_scores(result):
+    def add_score_traffic(self, memory_bytes: int) -> None:
+        """Take in the traffic of operators without FLOPs on the scores of unfused attention."""
+        if memory_bytes:
             self._bytes["unfused_attention", ""] += memory_bytes
 
     def holds_scores(self, x: Tensor) -> bool:
         """Return whether ``x`` has the shape of unfused attention's scores."""
         return bool(self._scores) and _describe_matrices(x) in self._scores
 
-    def take(self) -> tuple[Caveat, ...]:
-        """Return the work since the last call."""
+    def describe(self) -> tuple[Caveat, ...]:
+        """Return the work since the last call of :meth:`clear`."""
         caveats = [
             Caveat(kind, line, ComputeOp(0.0, size, work="elementwise")) for (kind, line), size in self._bytes.items()
         ]
@@ -93,9 +93,12 @@ class CaveatTracker:
             # A faster kernel would take as long to launch.
             operators = call.operators.scale(count)._replace(calls=0.0, compiled_calls=0.0, eager_calls=0.0)
             caveats.append(Caveat(kind, line, ComputeOp(count * call.flops, format=call.format, operators=operators)))
+        return tuple(caveats)
+
+    def clear(self) -> None:
+        """Begin a new step."""
         self._products.clear()
         self._bytes.clear()
-        return tuple(caveats)
 
 
 def _describe_matrices(x: Tensor) -> tuple[int, ...] | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 
@@ -16,6 +16,7 @@ from simdist.launcher.protocol import Caveat
 from simdist.launcher.rank.compiled_regions import CompiledRegions
 from simdist.launcher.rank.operator_counter import OperatorCounter
 from simdist.launcher.rank.traffic_counter import Traffic
+from simdist.launcher.rank.traffic_reuse import RECOUNT_INTERVAL, TrafficReuse
 from simdist.timing.compute.operator_model import get_item_bytes
 from simdist.timing.compute.roofline import PASSES
 
@@ -64,8 +65,15 @@ class ComputeMeter(ABC):
         """Return the context in which to run an optimizer's step, apart from its closure."""
         return nullcontext()
 
-    def take_caveats(self) -> tuple[Caveat, ...]:
-        """Return the computation since the last call that may differ on a GPU."""
+    def reuse_counts(self, subject: Hashable) -> AbstractContextManager[object]:
+        """Return the context for work that ``subject`` and the step's earlier computation determine.
+
+        The block must end with a call of :meth:`take`.
+        """
+        return nullcontext()
+
+    def end_step(self, is_new: bool) -> tuple[Caveat, ...]:
+        """End a step. If it is unlike the earlier steps, return its computation that may differ on a GPU."""
         return ()
 
     def list_notes(self) -> list[str]:
@@ -106,11 +114,17 @@ class ThreadTimeMeter(ComputeMeter):
 
 
 class FlopMeter(ComputeMeter):
-    """Counts the FLOPs and the memory traffic of the main thread's operators."""
+    """Counts the FLOPs and the memory traffic of the main thread's operators.
 
-    def __init__(self, regions: CompiledRegions) -> None:
+    Args:
+        needs_mode: Returns whether the dispatch mode has other work than counting, so that it must always run.
+    """
+
+    def __init__(self, regions: CompiledRegions, needs_mode: Callable[[], bool]) -> None:
         self._regions = regions
+        self._needs_mode = needs_mode
         self._counter = OperatorCounter(regions)
+        self._reuse = TrafficReuse(self._counter.traffic)
         self._has_updated = False
 
     def start(self, on_read: Callable[[], None]) -> None:
@@ -119,7 +133,9 @@ class FlopMeter(ComputeMeter):
     def take(self) -> list[ComputeOp]:
         counter = self._counter
         ops = [self._describe_products(factorizes, dtype) for factorizes, dtype in counter.flops]
-        ops += self._describe_traffic(counter.traffic.take())
+        traffic = self._reuse.take((self.recorded_purpose, *ops))
+        counter.caveats.add_score_traffic(traffic.score_bytes)
+        ops += self._describe_traffic(traffic)
         if skipped := counter.skipped_bytes:
             purpose = self.recorded_purpose
             ops.append(
@@ -172,16 +188,29 @@ class FlopMeter(ComputeMeter):
         """Count an elementwise update as on a GPU, where it has few kernels and its counters need no waits."""
         has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
         self._has_updated = self._counter.is_updating = type(optimizer) in _ELEMENTWISE_OPTIMIZERS and not has_hooks
+        updated = tuple(param.grad is not None for group in optimizer.param_groups for param in group["params"])
         try:
-            yield
+            with self.reuse_counts((id(optimizer), updated)) if self._counter.is_updating else nullcontext():
+                yield
         finally:
             self._counter.is_updating = False
 
-    def take_caveats(self) -> tuple[Caveat, ...]:
-        return self._counter.caveats.take()
+    def reuse_counts(self, subject: Hashable) -> AbstractContextManager[object]:
+        return nullcontext() if self._needs_mode() else self._reuse.cover(subject)
+
+    def end_step(self, is_new: bool) -> tuple[Caveat, ...]:
+        caveats = self._counter.caveats.describe() if is_new else ()
+        self._counter.caveats.clear()
+        self._reuse.end_step()
+        return caveats
 
     def list_notes(self) -> list[str]:
         notes = []
+        if self._reuse.has_missed:
+            notes.append(
+                f"a backward pass changed although its forward pass did not, so up to {RECOUNT_INTERVAL} steps have "
+                "the elementwise traffic of earlier ones; later steps were counted in full"
+            )
         if names := ", ".join(sorted(self._counter.unknown)):
             notes.append(f"not counted: {names}; their FLOPs are taken as 0. launch.compute: measured includes them")
         if names := ", ".join(sorted(self._counter.skipped)):

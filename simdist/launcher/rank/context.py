@@ -28,6 +28,7 @@ class RankContext:
         cpu_functions: The script's functions that were told that a GPU tensor is on the CPU.
         wrappers: The names of the data-parallel wrappers that the script has applied.
         has_reduced: Whether this rank has reduced a gradient with others.
+        has_comm_hook: Whether the script has given DDP a communication hook.
     """
 
     spec: ScriptSpec
@@ -47,6 +48,7 @@ class RankContext:
     cpu_functions: set[str] = field(default_factory=set)
     wrappers: set[str] = field(default_factory=set)
     has_reduced: bool = False
+    has_comm_hook: bool = False
 
     def synchronize(self, device: object = None) -> None:
         """Finish all work of the device, including collectives that the script has not waited for."""

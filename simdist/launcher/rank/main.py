@@ -32,7 +32,7 @@ from simdist.launcher.lobby import JoinRequest, send_request
 from simdist.launcher.protocol import Exit, Heartbeat, ScriptSpec, ShapeReport
 from simdist.launcher.rank.children import watch_children
 from simdist.launcher.rank.compiled_regions import CompiledRegions
-from simdist.launcher.rank.compute_meters import FlopMeter, ThreadTimeMeter
+from simdist.launcher.rank.compute_meters import ComputeMeter, FlopMeter, ThreadTimeMeter
 from simdist.launcher.rank.connection import HubConnection
 from simdist.launcher.rank.context import RankContext
 from simdist.launcher.rank.cuda_shim import explain_gpu_failure, install_cuda_shim
@@ -84,7 +84,11 @@ class RankProcess:
 
     def __init__(self, spec: ScriptSpec, rank: int, connection: Connection, arena: Arena, lobby: socket.socket) -> None:
         self._regions = CompiledRegions()
-        meter = FlopMeter(self._regions) if spec.flops_per_second is None else ThreadTimeMeter(spec.flops_per_second)
+        meter: ComputeMeter
+        if spec.flops_per_second is None:
+            meter = FlopMeter(self._regions, needs_mode=lambda: spec.shapes_only or self._context.uses_cuda)
+        else:
+            meter = ThreadTimeMeter(spec.flops_per_second)
         self._context = RankContext(spec, rank, HubConnection(connection, arena), meter, Recorder(meter.take))
         self._steps = StepTracker(self._context)
         self._connection = connection

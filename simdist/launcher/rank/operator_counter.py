@@ -296,7 +296,7 @@ def open_library(namespace: str) -> Any:
 
 
 def _dispatch(op: Any, keys: Any, /, *args: Any, **kwargs: Any) -> Any:
-    if _state.counter is None:
+    if _state.counter is None or (op is _READ and _state.counter.is_updating):
         return _run_kernel(op, keys & _LATER_KEYS, args, kwargs)
     return _state.counter.run(op, keys & _LATER_KEYS, args, kwargs)
 

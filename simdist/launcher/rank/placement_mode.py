@@ -44,8 +44,9 @@ class PlacementMode(TorchDispatchMode):
         kwargs = kwargs or {}
         if types and any(hasattr(kind, "__tensor_flatten__") for kind in types):
             return NotImplemented  # the subclass first reduces the call to its local tensors
-        is_counted = isinstance(func, OpOverload) and torch._C._get_dispatch_mode(_FAKE) is None
-        if is_counted and (kind := classify(func)) in ("wrapper", "composite") and _are_dense(args):
+        kind = classify(func) if isinstance(func, OpOverload) else None
+        is_counted = kind not in (None, "view") and torch._C._get_dispatch_mode(_FAKE) is None
+        if is_counted and kind in ("wrapper", "composite") and _are_dense(args):
             with self:
                 run = partial(func.redispatch, CPU_KEYS) if kind == "wrapper" else partial(func._op_dk, _COMPOSITE)
                 out = run(*args, **kwargs)

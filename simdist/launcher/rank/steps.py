@@ -139,8 +139,7 @@ class StepTracker:
             if self.has_updated and (stands_for := self._warmup.end_step()):
                 metrics[WARMUP_COLUMN] = float(stands_for)
             record = StepRecord(context.rank, structure, waves if is_new else None, metrics, self.has_updated)
-            caveats = context.meter.take_caveats()
-            context.hub.send(record._replace(caveats=caveats) if is_new else record)
+            context.hub.send(record._replace(caveats=context.meter.end_step(is_new)))
         if self.has_updated and self.steps:
             self._backwards_per_step.add(self._backwards - self._earlier_backwards)
         self._metrics.clear()
@@ -267,6 +266,7 @@ class StepTracker:
             method = type(optimizer).__name__.lower()
             with self._attribute_to_optimizer(method), self._context.meter.watch_update(optimizer):
                 yield
+                self._context.recorder.flush()
         finally:
             self._running = None
 

@@ -6,6 +6,7 @@ The private functions that are replaced or called here are those of the torch ve
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -100,7 +101,11 @@ def _watch_backward(context: RankContext) -> None:
         recorder.flush()
         outer, meter.purpose = meter.purpose, "backward"
         try:
-            return run_backward(*args, **kwargs)
+            # A communication hook can change its work in any step, as PowerSGD does after its warm-up.
+            with nullcontext() if context.has_comm_hook else meter.reuse_counts("backward"):
+                gradients = run_backward(*args, **kwargs)
+                recorder.flush()
+            return gradients
         finally:
             recorder.flush()
             meter.purpose = outer
@@ -125,6 +130,7 @@ def _watch_ddp_hooks(context: RankContext) -> None:
                 context.recorder.flush()
                 context.meter.compresses = False
 
+        context.has_comm_hook = True
         context.on_comm_hook(state)
         register(reducer, state, run_hook)
 

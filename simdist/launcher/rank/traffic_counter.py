@@ -29,12 +29,14 @@ class Traffic:
         pass_bytes: The traffic of operators that autograd records or runs.
         other_bytes, kernels: The traffic of all others, and their number.
         copied_bytes: The bytes that cross the bus to the host, in either direction.
+        score_bytes: The part of the traffic that is on the scores of unfused attention.
     """
 
     pass_bytes: int = 0
     other_bytes: int = 0
     kernels: int = 0
     copied_bytes: int = 0
+    score_bytes: int = 0
 
 
 class TrafficCounter:
@@ -83,7 +85,7 @@ class TrafficCounter:
             self._end_fused_kernel()
         elif not (is_fusible(op) and self._regions.is_active):
             self._add_eager(size := count_call_bytes(op, read, written), _is_in_pass(read))
-            self._caveats.add_traffic(written[0], size)
+            self._totals.score_bytes += size * self._caveats.holds_scores(written[0])
         elif not (self._regions.has_nodes or _is_in_pass(read)):
             self._add_fused(read, written)
 

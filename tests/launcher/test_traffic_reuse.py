@@ -1,0 +1,47 @@
+"""Backward passes and updates that repeat run without the dispatch mode, and are recorded as if they had it."""
+
+import pytest
+
+import simdist
+from simdist.results.io.operation_log import read_program
+from tests.launcher.scripts import repeating
+from tests.launcher.scripts.repeating import ODD_STEP, STEPS
+
+pytestmark = pytest.mark.usefixtures("warm_host")
+#: Twenty repetitions after step 1, without the two steps whose forward passes differ.
+RECOUNTED_STEP = 23
+
+
+def launch(folder, *arguments):
+    return simdist.launch(repeating.__file__, list(arguments), workers=1, out=folder / "_".join(("run", *arguments)))
+
+
+def list_steps(run):
+    log = read_program(run.folder / "program.json")
+    return [[log.waves[index] for index in waves] for _, waves in log.iter_steps(0)]
+
+
+def has_note(run):
+    return any("backward pass changed" in note for note in run.summary["notes"])
+
+
+def test_reused_steps_equal_counted_steps_also_where_they_differ(tmp_path):
+    reused = launch(tmp_path)
+    counted = launch(tmp_path, "counted")
+    assert list_steps(reused) == list_steps(counted)
+    assert reused.steps.train_loss.tolist() == counted.steps.train_loss.tolist()
+    assert reused.summary["caveats"] == counted.summary["caveats"]
+    assert [step for step in range(STEPS) if reused.steps.modes[step]] == [0, 1, 2, 12, 14, RECOUNTED_STEP]
+    assert not has_note(reused)
+
+
+def test_communication_hook_is_counted_in_every_step(tmp_path):
+    assert launch(tmp_path, "hook").steps.modes.all()
+
+
+@pytest.mark.parametrize(("change", "first_counted"), [("matmul", ODD_STEP), ("elementwise", RECOUNTED_STEP)])
+def test_unforeseen_change_is_named_and_ends_the_reuse(tmp_path, change, first_counted):
+    run = launch(tmp_path, change)
+    assert has_note(run)
+    assert not run.steps.modes[first_counted - 1]
+    assert run.steps.modes[first_counted:].all()
