@@ -10,7 +10,7 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from simdist.compat.compute_settings import upgrade_compute
+from simdist.compat.compute_settings import normalize_software, upgrade_compute
 from simdist.compat.scenarios import infer_release, pin_bucket_order, translate_keys, upgrade_stored_scenario
 
 _TEXT = {"format": "auto", "parts": "auto", "field": "text", "repeat": False}
@@ -128,10 +128,9 @@ def add_recent_keys(saved: Mapping[str, Any]) -> dict[str, Any]:
         section = upgraded.get(name) if name else upgraded
         if isinstance(section, dict):
             _fill(section, added)
-    if _ignores_software(upgraded):
-        upgraded["compute"]["software"] = None
     if isinstance(compute := upgraded.get("compute"), dict):
-        upgraded["compute"] = upgrade_compute(compute) or compute
+        compute = upgrade_compute(compute) or compute
+        upgraded["compute"] = compute | normalize_software(compute)
     for (name, choice), keys in _RECENT_BY_CHOICE.items():
         if isinstance(section := upgraded.get(name), dict) and _get_choice(section) == choice:
             _fill(section, dict.fromkeys(keys.split()))
@@ -148,10 +147,6 @@ def predates_software(saved: Any) -> bool:
     return _lookup(saved, ("compute", "mfu")) is not ... and _lookup(saved, ("compute", "software")) is ...
 
 
-def _ignores_software(scenario: Mapping[str, Any]) -> bool:
-    return _lookup(scenario, ("compute", "device")) in ("cpu-core", "custom")
-
-
 def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], defaults: bool = False) -> dict[str, Any]:
     """Upgrade a stored config for comparison, replacing legacy values with equivalent ones found in ``others``.
 
@@ -164,9 +159,11 @@ def align_scenario(saved: Mapping[str, Any], *others: Mapping[str, Any], default
 
 
 def adopt_software(upgraded: dict[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
-    """Give ``upgraded`` the ``compute.software`` of ``current`` if neither's device uses it, and return it."""
-    if _ignores_software(upgraded) and _ignores_software(current):
-        upgraded["compute"]["software"] = current["compute"].get("software")
+    """Give ``upgraded`` the ``compute.software`` and ``fit`` of ``current`` if that changes no time, and return it."""
+    own = upgraded.get("compute")
+    other = current.get("compute")
+    if isinstance(own, dict) and isinstance(other, Mapping) and normalize_software(own) == normalize_software(other):
+        own.update({key: other[key] for key in ("software", "fit") if key in other})
     return upgraded
 
 

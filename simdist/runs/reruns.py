@@ -54,13 +54,14 @@ def keep_stored_speeds(base: Scenario, folder: Path, notify: Callable[[str], Non
     """Return ``base`` timed like the runs of earlier releases in ``folder``, so that all compare."""
     for run in find_run_folders(folder):
         with suppress(InputError):  # the command reports damage if it needs this run
-            if base.compute.software == "fused" and _began_without_software(run):
+            if base.compute.software in ("unknown", "fused") and _began_without_software(run):
                 if base.compute.sheet.kernels is not None:
                     notify(f"note: {folder} is from an earlier release, so new runs are also timed by compute.mfu")
                 return override(base, {"compute.software": None})
-            if read_speed_settings(read_yaml(run / "scenario.yaml").get("compute", {})).fit < base.compute.fit:
-                notify(f"note: {folder} is from an earlier release, so new runs are also timed with compute.fit=1")
-                return override(base, {"compute.fit": 1})
+            stored = read_speed_settings(read_yaml(run / "scenario.yaml").get("compute", {}))
+            if stored.operator_model and stored.fit < base.compute.fit:
+                notify(f"note: {folder} is from an earlier release, so new runs also have compute.fit={stored.fit}")
+                return override(base, {"compute.fit": stored.fit})
     return base
 
 

@@ -48,9 +48,14 @@ def review_gpu_settings(scenario: Scenario) -> Iterator[str]:
             if own.sheet.kernels and "bfloat16" not in own.sheet.peaks:
                 yield f"{own.device} has no bfloat16, so its passes are timed in float32; float16 would be faster"
                 break
-    if compute.software not in (None, "fused") and compute.operator_model is None:
+    if compute.operator_model is None:
         cause = "compute.mfu is set" if compute.sheet.kernels else f"{compute.device} is not a GPU preset"
-        yield f"compute.software: {compute.software} does not affect the times, because {cause}"
+        if compute.software in ("eager", "megatron"):
+            yield f"compute.software: {compute.software} does not affect the times, because {cause}"
+        if compute.attention_kernel is not None:
+            yield f"compute.attention_kernel: {compute.attention_kernel} does not affect the times, because {cause}"
+    elif compute.attention_kernel not in (None, "tuned") and compute.operator_model.software.tuned_attention:
+        yield f"compute.attention_kernel: {compute.device} has a rate only for tuned kernels, which is used instead"
 
 
 def _list_devices(compute: ComputeSettings) -> list[ComputeSettings]:

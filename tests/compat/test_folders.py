@@ -34,8 +34,8 @@ call = resumed_runs.call
 REVISIONS = {"b096ffa": 1, "2592e72": 2, "57853e25": 3, "02774dd4": 4, "f1ff3b83": 5, "916efbae": 6}
 FORMATS = REVISIONS | {"02774dd4": 3, "f1ff3b83": 4, "916efbae": 5}
 #: Releases before 0.4.0 timed the passes on a GPU by their MFU, and 0.4.0 by other constants, as a comparison shows.
-CORRECTED_DEFAULTS = {release: {"compute.software": [None, "fused"]} for release in REVISIONS}
-CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 2]}
+CORRECTED_DEFAULTS = {release: {"compute.software": [None, "unknown"]} for release in REVISIONS}
+CORRECTED_DEFAULTS["f1ff3b83"] = {"compute.fit": [1, 3]}
 CORRECTED_DEFAULTS["916efbae"] = {}
 LAUNCHES = ("launch", "imported_launch", "shapes", "sites_launch")
 FOLDERS = [
@@ -213,7 +213,7 @@ def test_repeat_and_extend_sweep(cli, release, source):
         with expect_warning(release):
             cli(f"sweep {source} --quiet --out=sweep --over=seed={seeds}")
     assert before.items() < snapshot("sweep").items()
-    assert simdist.load("sweep/seed=2").scenario.compute.software == ("fused" if release in RELEASES[4:] else None)
+    assert simdist.load("sweep/seed=2").scenario.compute.software == ("unknown" if release in RELEASES[4:] else None)
     cli("retime sweep --over=network.bandwidth=1Mbit/s,10Mbit/s")
     comparison = compare([Path("sweep")])
     assert [len(method.runs) for method in comparison.methods] == [3]

@@ -9,7 +9,7 @@ from simdist.compute_types import PassOperators
 from simdist.launcher.driver.caveats import find_launch_range
 from simdist.results.io.operation_log import read_program
 from simdist.scenario.launch_settings import LaunchSettings
-from simdist.timing.compute.operator_model import SOFTWARE
+from simdist.timing.compute.operator_model import EAGER_HOST_SECONDS
 from simdist.timing.compute.settings import ComputeSettings
 from tests.launcher.scripts import traffic
 from tests.launcher.scripts.traffic import SIZE
@@ -63,7 +63,7 @@ def test_an_eager_pass_takes_its_traffic_or_the_time_of_an_eager_host():
     compute = ComputeSettings()
     model = compute.operator_model
     operators = PassOperators(activations=1e9, weights=1e9, calls=10).mark_eager()
-    assert model.estimate_seconds(ComputeOp(0.0, operators=operators)) == 10 * SOFTWARE["eager"].host_seconds
+    assert model.estimate_seconds(ComputeOp(0.0, operators=operators)) == 10 * EAGER_HOST_SECONDS
     heavy = ComputeOp(0.0, operators=PassOperators(eager_bytes=1e12))
     assert model.estimate_seconds(heavy) == 1e12 / compute.memory_bytes_per_second
 

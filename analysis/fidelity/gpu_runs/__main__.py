@@ -8,7 +8,8 @@ from pathlib import Path
 import pandas as pd
 
 from analysis.fidelity.gpu_runs.accuracy import predict_runs, tabulate_choices, tabulate_errors, tabulate_factors
-from analysis.fidelity.gpu_runs.fit import describe_constants, fit_constants, linearize, tabulate_left_out
+from analysis.fidelity.gpu_runs.fit import describe_constants, fit_constants, linearize, read_default_constants
+from analysis.fidelity.gpu_runs.left_out import tabulate_left_out
 from analysis.fidelity.gpu_runs.tables import read_runs
 from analysis.fidelity.published.__main__ import format_table
 
@@ -23,7 +24,8 @@ def main() -> None:
     runs = read_runs(options.folder)
     if options.fit == "constants":
         linear = list(linearize(runs))
-        print(describe_constants(fit_constants(linear)), format_table(tabulate_left_out(linear)), sep="\n\n")
+        constants = fit_constants(linear, held=read_default_constants())
+        print(describe_constants(constants), format_table(tabulate_left_out(linear)), sep="\n\n")
         return
     chosen = runs[~runs.held_out & (runs.status == "ok")] if options.fit else runs[runs.held_out]
     predictions = pd.DataFrame(predict_runs(chosen))

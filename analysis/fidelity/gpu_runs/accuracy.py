@@ -7,7 +7,7 @@ from typing import Any
 
 import pandas as pd
 
-from analysis.fidelity.gpu_runs.tables import GIB, SERVER_GPUS, build_scenario
+from analysis.fidelity.gpu_runs.tables import GIB, SERVER_GPUS, build_scenario, describe_software
 from simdist.errors import InputError
 from simdist.planner.core import RunEstimate, SimulatorCache, plan
 from simdist.planner.measured_speed import calibrate_plan
@@ -36,7 +36,7 @@ def predict_runs(runs: pd.DataFrame) -> Iterator[dict[str, Any]]:
         for number, run in enumerate(group.itertuples()):
             ways: list[tuple[str, dict[str, Any]]] = [(DEFAULTS, {})]
             if run.status == "ok":
-                ways.append((NAMED, {"compute.software": run.software}))
+                ways.append((NAMED, describe_software(run)))
             others = [changes for measured, changes in scales if measured != run.id]
             if run.status == "ok" and others:
                 ways += others[number % len(others)].items()
@@ -52,7 +52,7 @@ def _calibrate(group: pd.DataFrame) -> Iterator[tuple[str, dict[str, dict[str, A
     ended = group[(group.status == "ok") & (group.tp <= SERVER_GPUS)]
     smallest = ended[ended.gpus == ended.gpus.min()]
     for run in smallest.sample(min(MEASUREMENTS, len(smallest)), random_state=0).itertuples():
-        ways = {MEASURED: {}, BOTH: {"compute.software": run.software}}
+        ways = {MEASURED: {}, BOTH: describe_software(run)}
         try:
             for changes in ways.values():
                 calibration = calibrate_plan(build_scenario(run, changes), MeasuredStep(run.step_seconds))

@@ -14,7 +14,9 @@ from simdist.scenario import Scenario
 GIB = 2**30
 SERVER_GPUS = 8
 #: ``compute.software`` by framework, in place of the column ``software``. Without either, it derives from Megatron-LM.
-_SOFTWARE = {"nanotron": "eager", **dict.fromkeys(("composer-fsdp1", "nemo-automodel", "llmq"), "fused")}
+_SOFTWARE = dict.fromkeys(("nanotron", "composer-fsdp1", "nemo-automodel", "llmq"), "fused")
+#: ``compute.attention_kernel`` of the frameworks that do not call the usual kernel of their software.
+_ATTENTION_KERNELS = {"composer-fsdp1": "flash1", "llmq": "tuned"}
 #: Runs whose time is only an upper bound.
 _BOUNDS = ("covenant-inner",)
 _MODEL_KEYS = ("width", "depth", "heads", "kv_heads", "head_dim", "hidden", "vocabulary", "experts", "active_experts")
@@ -40,6 +42,11 @@ def read_runs(folder: Path) -> pd.DataFrame:
     runs = pd.concat(tables, ignore_index=True)
     runs = runs[runs.accumulate >= runs.cp]  # see _describe_layout
     return runs.assign(software=runs.framework.map(_SOFTWARE).fillna(runs.software))
+
+
+def describe_software(run: Any) -> dict[str, Any]:
+    """Return the settings that name a run's software and attention kernel."""
+    return {"compute.software": run.software, "compute.attention_kernel": _ATTENTION_KERNELS.get(run.framework)}
 
 
 def build_scenario(run: Any, changes: dict[str, Any]) -> Scenario:

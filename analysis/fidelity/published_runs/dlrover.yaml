@@ -3,6 +3,7 @@
 
 - table: "ATorch, Llama 2 7B, A100"
   source: "intelligent-machine-learning/dlrover, atorch/examples/llama2/README.md at 11bf2fbfa2e9"
+  software: eager
   date: 2023-11-16
   stated: "FSDP on nodes of 8 A100 of 80 GB with NVLink and 800 Gbit/s RDMA; 4 sequences a GPU; TFLOP/s and memory by number of GPUs"
   assumed:

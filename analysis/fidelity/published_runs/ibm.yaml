@@ -2,6 +2,7 @@
 
 - table: "IBM, 128 A100"
   source: &ibm "foundation-model-stack/fms-fsdp, README.md at ea662fe"
+  software: eager
   date: 2024-02-28
   stated: "128 A100 of 80 GB; 2 sequences of 4,096 tokens a GPU, bfloat16 mixed precision; sharding and activation checkpointing by row; 400 Gbit/s (README of 2024-05-09)"
   assumed: &servers
@@ -24,6 +25,7 @@
 
 - table: "IBM, 96 H100"
   source: *ibm
+  software: eager
   date: 2024-02-28
   stated: "96 H100; 2 sequences of 4,096 tokens a GPU, bfloat16 mixed precision; sharding and activation checkpointing by row; 800 Gbit/s (README of 2024-05-09)"
   assumed: *servers

@@ -3,6 +3,7 @@
 
 - table: "MosaicML, H100 at large, 70B"
   source: &mosaic "mosaicml/llm-foundry, scripts/train/benchmarking/README.md at 8c8dd48f7216"
+  software: fused
   date: 2024-01-06
   stated: &said_H100atlarge "8 H100 a server; sequence length, micro-batch, accumulation, sharding strategy, precision and recomputation by row"
   assumed: &guess_H100atlarge
@@ -20,6 +21,7 @@
 
 - table: "MosaicML, H100 at large, 30B"
   source: *mosaic
+  software: fused
   date: 2024-01-06
   stated: *said_H100atlarge
   assumed: *guess_H100atlarge
@@ -35,6 +37,7 @@
 
 - table: "MosaicML, H100 at large, 13B"
   source: *mosaic
+  software: fused
   date: 2024-01-06
   stated: *said_H100atlarge
   assumed: *guess_H100atlarge
@@ -50,6 +53,7 @@
 
 - table: "MosaicML, H100 at large, 7B"
   source: *mosaic
+  software: fused
   date: 2024-01-06
   stated: *said_H100atlarge
   assumed: *guess_H100atlarge
@@ -64,6 +68,7 @@
 
 - table: "MosaicML, H100 at large, 3B"
   source: *mosaic
+  software: fused
   date: 2024-01-06
   stated: *said_H100atlarge
   assumed: *guess_H100atlarge
@@ -79,6 +84,7 @@
 
 - table: "MosaicML, H100 at large, 1B"
   source: *mosaic
+  software: fused
   date: 2024-01-06
   stated: *said_H100atlarge
   assumed: *guess_H100atlarge
@@ -94,6 +100,8 @@
 
 - table: "MosaicML, H100, 70B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: &said_H100 "8 H100 a server; sequence length, micro-batch, accumulation, sharding strategy, precision and recomputation by row"
   assumed: &guess_H100
@@ -111,6 +119,8 @@
 
 - table: "MosaicML, H100, 30B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: *said_H100
   assumed: *guess_H100
@@ -126,6 +136,8 @@
 
 - table: "MosaicML, H100, 13B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: *said_H100
   assumed: *guess_H100
@@ -142,6 +154,8 @@
 
 - table: "MosaicML, H100, 3B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: *said_H100
   assumed: *guess_H100
@@ -157,6 +171,8 @@
 
 - table: "MosaicML, H100, 1B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: *said_H100
   assumed: *guess_H100
@@ -173,6 +189,8 @@
 
 - table: "MosaicML, H100, 760M"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-10-19
   stated: *said_H100
   assumed: *guess_H100
@@ -188,6 +206,8 @@
 
 - table: "MosaicML, A100 80 GB, 70B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: &said_A10080 "8 A100 a server, 1600 Gbit/s between servers (RoCE); sequence length, micro-batch, accumulation, sharding strategy, precision and recomputation by row"
   assumed: &guess_A10080
@@ -205,6 +225,8 @@
 
 - table: "MosaicML, A100 40 GB, 70B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: &said_A10040 "8 A100 a server, 1600 Gbit/s between servers (RoCE); sequence length, micro-batch, accumulation, sharding strategy, precision and recomputation by row"
   assumed: &guess_A10040
@@ -223,6 +245,8 @@
 
 - table: "MosaicML, A100 40 GB, 30B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -237,6 +261,8 @@
 
 - table: "MosaicML, A100 40 GB, 13B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -254,6 +280,8 @@
 
 - table: "MosaicML, A100 40 GB, 7B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -271,6 +299,8 @@
 
 - table: "MosaicML, A100 40 GB, 3B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -288,6 +318,8 @@
 
 - table: "MosaicML, A100 40 GB, 1B"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -305,6 +337,8 @@
 
 - table: "MosaicML, A100 40 GB, 760M"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -322,6 +356,8 @@
 
 - table: "MosaicML, A100 40 GB, 350M"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040
@@ -339,6 +375,8 @@
 
 - table: "MosaicML, A100 40 GB, 125M"
   source: *mosaic
+  software: fused
+  attention_kernel: flash1
   date: 2023-05-03
   stated: *said_A10040
   assumed: *guess_A10040

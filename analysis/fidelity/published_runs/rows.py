@@ -51,7 +51,8 @@ class Table(NamedTuple):
         parameters: the model's parameter count, if published.
         counted: FLOPs per GPU and step, by the formula behind the source's ``tflops``.
         runs: the runs, of which the first calibrates the MFU.
-        software: the ``compute.software`` that the source states, if any.
+        software: the ``compute.software`` that the source's code or text shows, if any.
+        attention_kernel: its ``compute.attention_kernel``, if that is not the usual one of its software.
     """
 
     title: str
@@ -63,6 +64,7 @@ class Table(NamedTuple):
     counted: float | None
     runs: Sequence[Run]
     software: str | None = None
+    attention_kernel: str | None = None
 
     @property
     def repository(self) -> str:
@@ -96,6 +98,5 @@ def table_of(data: Mapping[str, Any]) -> Table:
     ]
     day = data["date"] if isinstance(data["date"], date) else date.fromisoformat(data["date"])
     facts = (data.get("parameters"), data.get("counted"))
-    return Table(
-        data["table"], data["source"], day, data["stated"], data["assumed"], *facts, runs, data.get("software")
-    )
+    labels = (data.get("software"), data.get("attention_kernel"))
+    return Table(data["table"], data["source"], day, data["stated"], data["assumed"], *facts, runs, *labels)

@@ -3,6 +3,7 @@
 
 - table: "Baskerville, GPT-2 Large by DDP, in one server or in several"
   source: "tomaslaz/scale-ops, _posts/2025-03-14-net_1.md and 2025-03-14-net_2.md at 78d9067449ff"
+  software: eager
   date: 2025-03-14
   stated: "DDP by Lightning on servers of 4 A100 (NVLink) with one InfiniBand card of 200 Gbit/s; minGPT's 36 blocks of width 1,280 (708 million parameters), characters of Shakespeare, batch 16, bfloat16"
   assumed:

@@ -45,6 +45,7 @@
 
 - table: "torchtitan, 64 A100, Llama 2 and 3"
   source: "pytorch/torchtitan, docs/performance.md at 041336434916"
+  software: eager
   date: 2024-08-22
   stated: "FSDP2 on 64 A100 of 80 GB; batch a GPU and activation checkpointing by row; 4,096 tokens a sequence for Llama 2, 8,192 for Llama 3"
   assumed:

@@ -9,7 +9,7 @@ from typing import Any
 from simdist.communication.descriptors import CollectiveOp, ComputeOp, WaveOps
 from simdist.communication.event_log import EventLog
 from simdist.results.steady_steps import SteadySteps
-from simdist.timing.compute.operator_model import SOFTWARE
+from simdist.timing.compute.operator_model import EAGER_HOST_SECONDS
 from simdist.timing.compute.settings import ComputeSettings
 from simdist.timing.compute.uncertainty import is_estimated
 from simdist.units import format_time
@@ -33,7 +33,7 @@ def _count_calls(wave: WaveOps) -> float:
 def describe_host_limit(summary: Mapping[str, Any], compute: ComputeSettings) -> list[str]:
     """Return the headline's sentence if eager code would take longer to issue a step than its estimate."""
     calls = summary.get("eager_calls_per_step", 0.0)
-    seconds = calls * SOFTWARE["eager"].host_seconds
+    seconds = calls * EAGER_HOST_SECONDS
     if not is_estimated(compute) or seconds <= summary.get("step_seconds", math.inf):
         return []
     sentence = (

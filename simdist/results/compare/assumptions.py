@@ -151,7 +151,7 @@ def _flatten(run: Run, conditions: Mapping[str, Any]) -> dict[str, Any]:
     settings = flatten_config(conditions)
     # Only one of these two applies. A recording without operators is timed by its MFU under any software.
     by_operator = read_speed_settings(conditions["compute"]).operator_model and run.lists_operators
-    for key in ("mfu",) if by_operator else ("software", "fit", "uses_mfu"):
+    for key in ("mfu",) if by_operator else ("software", "attention_kernel", "fit", "uses_mfu"):
         settings.pop(f"compute.{key}", None)
     return {key: value for key, value in settings.items() if key not in _NEUTRAL_KEYS and value not in (None, [])}
 

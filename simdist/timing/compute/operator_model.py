@@ -16,7 +16,8 @@ from simdist.communication.descriptors import ComputeOp
 from simdist.compute_types import MatmulDtype, PassOperators
 from simdist.timing.compute.device_specs import DeviceSpec, KernelRates
 
-SoftwareName: TypeAlias = Literal["eager", "fused", "megatron"]
+SoftwareName: TypeAlias = Literal["unknown", "eager", "fused", "megatron"]
+AttentionKernel: TypeAlias = Literal["flash1", "flash2", "tuned"]
 
 
 class Software(NamedTuple):
@@ -51,14 +52,22 @@ class Software(NamedTuple):
     logit_accesses: float | None = None
 
 
+#: ``Software.attention`` of each kernel. ``tuned`` is relative to ``KernelRates.attention``, and the others to
+#: ``KernelRates.portable_attention``.
+ATTENTION_KERNELS: Mapping[AttentionKernel, float] = {"flash1": 1.69, "flash2": 1.02, "tuned": 0.85}
+_FUSED: dict[str, Any] = {"fuses_loss": True, "compiles": True, "logit_accesses": 1.0}
 SOFTWARE: Mapping[SoftwareName, Software] = {
-    "eager": Software(1.26, 1.28, 6.0, 2.3, 177e-6),
-    # Eager and fused code call the same matmul and attention kernels.
-    "fused": Software(
-        1.26, 1.28, 2.98, 1.08, 109e-6, fuses_loss=True, split_host_seconds=181e-6, compiles=True, logit_accesses=1.0
+    # Fitted to all sources, whatever their software and attention kernel.
+    "unknown": Software(1.26, 1.28, 2.98, 1.08, 109e-6, split_host_seconds=181e-6, **_FUSED),
+    # Eager and fused code call the same matmul kernels.
+    "eager": Software(1.13, ATTENTION_KERNELS["flash2"], 9.07, 2.42, 287e-6),
+    "fused": Software(1.13, ATTENTION_KERNELS["flash2"], 2.56, 2.56, 80e-6, split_host_seconds=181e-6, **_FUSED),
+    "megatron": Software(
+        1.16, ATTENTION_KERNELS["tuned"], 5.09, 0.71, 80e-6, tuned_attention=True, fuses_loss=True, logit_accesses=1.0
     ),
-    "megatron": Software(1.17, 0.85, 5.03, 0.71, 80e-6, tuned_attention=True, fuses_loss=True, logit_accesses=1.0),
 }
+#: Host time per matmul that a launched script calls outside of ``torch.compile``, under any software.
+EAGER_HOST_SECONDS = 177e-6
 #: ``activation_accesses`` under ``torch.compile``, which joins the operators between two matmuls into a kernel that
 #: reads one's result and writes the other's operand. This is not fitted.
 COMPILED_ACCESSES = 2.0
@@ -80,11 +89,15 @@ def get_item_bytes(format: str) -> int:
     return _ITEM_BYTES.get(format, 2)
 
 
-def select_software(name: str, rates: KernelRates, table: Mapping[Any, Software] = SOFTWARE) -> Software:
-    """Return the constants of a kind of software on a GPU."""
-    if rates.portable_attention is not None:
+def select_software(
+    name: str, rates: KernelRates, table: Mapping[Any, Software] = SOFTWARE, kernel: AttentionKernel | None = None
+) -> Software:
+    """Return the constants of a kind of software on a GPU, with another attention ``kernel`` if one is given."""
+    if rates.portable_attention is None:
+        return table[name]._replace(attention=table["megatron"].attention, tuned_attention=True)
+    if kernel is None:
         return table[name]
-    return table[name]._replace(attention=table["megatron"].attention, tuned_attention=True)
+    return table[name]._replace(attention=ATTENTION_KERNELS[kernel], tuned_attention=kernel == "tuned")
 
 
 @dataclass(frozen=True)
@@ -103,7 +116,7 @@ class OperatorModel:
     float8_factor: float = FLOAT8_FACTOR
     exposed_traffic: float = EXPOSED_TRAFFIC
     #: ``Software.attention`` for the GPU's own kernels, which Megatron-LM always calls.
-    tuned_attention_factor: float = SOFTWARE["megatron"].attention
+    tuned_attention_factor: float = ATTENTION_KERNELS["tuned"]
 
     def estimate_seconds(self, op: ComputeOp) -> float:
         """Return the duration of a pass that has ``operators``."""
@@ -117,9 +130,7 @@ class OperatorModel:
         elementwise = (accesses * get_item_bytes(op.format) + op.operators.eager_bytes) / self.memory_bytes_per_second
         kernels = self._estimate_matmul_seconds(op) + self._estimate_attention_seconds(op) + elementwise
         eager = op.operators.eager_calls
-        return max(
-            kernels, software.host_seconds * (op.operators.calls - eager) + SOFTWARE["eager"].host_seconds * eager
-        )
+        return max(kernels, software.host_seconds * (op.operators.calls - eager) + EAGER_HOST_SECONDS * eager)
 
     def split_tensors(self) -> OperatorModel:
         """Return the model of the same software under tensor parallelism."""

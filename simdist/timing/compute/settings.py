@@ -30,10 +30,11 @@ from simdist.settings import (
 )
 from simdist.timing.compute.codec_profiles import CODEC_ESTIMATED, CODEC_FREE, CODEC_KEYWORDS, load_codec_times
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, DeviceSpec, SourcedValue, describe_pcie_gpu, devices
-from simdist.timing.compute.first_fit import build_first_model
+from simdist.timing.compute.earlier_fits import SOFTWARE_BY_FIT, restore_first_rates
 from simdist.timing.compute.operator_model import (
     NEWTON_SCHULZ_FACTOR,
     SOFTWARE,
+    AttentionKernel,
     OperatorModel,
     SoftwareName,
     select_software,
@@ -54,12 +55,12 @@ def complete_speed_settings(given: Mapping[str, Any], prefix: str = "", software
     """Return the ``given`` settings with a record of whether ``mfu`` or ``software`` times the passes.
 
     Args:
-        software: The value so far. Under a given MFU, any but the default is kept, because it decides the memory.
+        software: The value so far. Under a given MFU, it is kept if it can change the memory.
     """
     mfu_key = f"{prefix}mfu"
     software_key = f"{prefix}software"
     if mfu_key in given:
-        software = given.get(software_key, None if software == "fused" else software)
+        software = given.get(software_key, None if software in ("unknown", "fused") else software)
         return {software_key: software, f"{prefix}uses_mfu": software is not None, **given}
     return {mfu_key: DEFAULT_MFU, f"{prefix}uses_mfu": False, **given} if given.get(software_key) else dict(given)
 
@@ -139,9 +140,14 @@ class ComputeSettings(Settings):
 
     Attributes:
         device: a preset from ``simdist list devices``, ``custom-gpu`` for a GPU's data sheet, or ``custom``.
-        software: the training code on a GPU: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels) or
-            ``megatron``. Only the first keeps float32 copies of the logits. Null uses ``mfu``.
-        fit: the version of the constants of ``software``. Runs that simdist 0.4 stored have 1, and keep their times.
+        software: the training code on a GPU: ``eager`` PyTorch, ``fused`` (compiled, or with fused kernels),
+            ``megatron``, or ``unknown`` for an average of all. Only ``eager`` keeps float32 copies of the logits. Null
+            uses ``mfu``.
+        attention_kernel: the kernel of fused attention: ``flash1`` (FlashAttention-1 and its Triton port), ``flash2``
+            (also PyTorch's default), or ``tuned`` for the GPU's architecture (cuDNN, FlashAttention-3). Null selects
+            ``tuned`` for ``megatron``, ``flash2`` for ``eager`` and ``fused``, and an average for ``unknown``.
+        fit: the version of the constants of ``software``. Runs that simdist 0.4 and 0.5 stored have 1 and 2, and keep
+            their times.
         loss_chunks: for the memory of plans, the number of pieces in which the head and its loss run, so that the
             whole logits never exist, as with Liger's kernels.
         fused_optimizer: for the memory of plans, whether an elementwise optimizer works without a temporary copy of its
@@ -178,8 +184,9 @@ class ComputeSettings(Settings):
     """
 
     device: str = "h100"
-    software: SoftwareName | None = "fused"
-    fit: Literal[1, 2] = 2
+    software: SoftwareName | None = "unknown"
+    attention_kernel: AttentionKernel | None = None
+    fit: Literal[1, 2, 3] = 3
     loss_chunks: PositiveInt = 1
     fused_optimizer: bool = False
     scale: PositiveFloat | None = None
@@ -204,7 +211,9 @@ class ComputeSettings(Settings):
         BeforeValidator(lambda value: None if value is None else STRAGGLERS.instantiate(value)),
     ] = None
 
-    saved_if_changed: ClassVar[frozenset[str]] = frozenset({"scale", "loss_chunks", "fused_optimizer", "uses_mfu"})
+    saved_if_changed: ClassVar[frozenset[str]] = frozenset(
+        {"attention_kernel", "scale", "loss_chunks", "fused_optimizer", "uses_mfu"}
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -324,9 +333,9 @@ class ComputeSettings(Settings):
         bandwidth = self.memory_bytes_per_second
         if self.software is None or self.uses_mfu or self.sheet.kernels is None or bandwidth is None:
             return None
-        if self.fit == 1:
-            return build_first_model(self.device, self.sheet, self.software, bandwidth, self.tf32)
-        return OperatorModel(self.sheet, select_software(self.software, self.sheet.kernels), bandwidth, self.tf32)
+        software = select_software(self.software, self.sheet.kernels, SOFTWARE_BY_FIT[self.fit], self.attention_kernel)
+        model = OperatorModel(self.sheet, software, bandwidth, self.tf32)
+        return restore_first_rates(model, self.device) if self.fit == 1 else model
 
     @property
     def typical_rate(self) -> float:
@@ -336,7 +345,7 @@ class ComputeSettings(Settings):
 
     @property
     def fuses_loss(self) -> bool:
-        is_fused = SOFTWARE[self.software or "fused"].fuses_loss and self.sheet.kernels is not None
+        is_fused = SOFTWARE[self.software or "unknown"].fuses_loss and self.sheet.kernels is not None
         return is_fused or self.loss_chunks > 1
 
     @property

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from simdist.compat.compute_settings import upgrade_compute
+from simdist.compat.compute_settings import normalize_software, upgrade_compute
 from simdist.timing.compute.device_specs import CUSTOM, CUSTOM_GPU, devices
 from simdist.timing.compute.settings import ComputeSettings
 
@@ -30,9 +30,9 @@ class ComputeRange(NamedTuple):
         return 1 / self.high, (1 + COMMUNICATION_MARGIN) / self.low
 
 
-#: ``fused`` is the default, so its range also covers users whose software is of another kind.
 BY_SOFTWARE: Mapping[str, ComputeRange] = {
-    "fused": ComputeRange(0.7, 1.3),
+    "unknown": ComputeRange(0.7, 1.3),
+    "fused": ComputeRange(0.8, 1.3),
     "eager": ComputeRange(0.8, 1.4),
     "megatron": ComputeRange(0.8, 1.1),
 }
@@ -59,7 +59,7 @@ def find_compute_range(compute: ComputeSettings) -> ComputeRange:
         return GIVEN_MFU
     unmeasured = GUESSED_MFU
     if (kernels := compute.sheet.kernels) is not None:
-        low, high = BY_SOFTWARE[str(compute.software)]
+        low, high = BY_SOFTWARE[normalize_software(dict(compute))["software"]]
         factors = GUESSED_RATES if kernels.is_guess else ComputeRange(1.0, 1.0)
         unmeasured = ComputeRange(low * factors.low, high * factors.high)
     if compute.scale is None:

@@ -89,7 +89,7 @@ def test_a_given_mfu_times_passes_by_their_flops(set_mfu, mfu):
 def test_software_is_the_default_and_replaces_an_earlier_mfu():
     op = describe_linear(4096, 4096, 4096)
     restored = Scenario.from_dict(BASE.to_dict()).compute
-    assert (restored.software, restored.mfu) == ("fused", 0.4)
+    assert (restored.software, restored.mfu) == ("unknown", 0.4)
     changed = override(override(BASE, {"compute.mfu": 0.5}), {"compute.software": "eager"})
     assert build_compute(changed).roofline(op) == time_op(op, software="eager") != time_op(op)
 
