@@ -34,9 +34,9 @@ from simdist.errors import ProgramError
 from simdist.program import MeshShape
 from simdist.program.requests import AllGather, AllToAll, Broadcast, Collective, Reduce, ReduceScatter
 
-#: Bytes to which torch aligns new CPU tensors.
+#: Alignment of newly allocated CPU tensors, in bytes.
 _ALIGNMENT = 64
-#: Bytes from which a copy leaves the cache.
+#: Tensors of at least this many bytes do not fit in the CPU cache, so copying them is worth avoiding.
 _LARGE_BYTES = 2**21
 
 
@@ -110,7 +110,7 @@ class BlockAllReduce(BlockCollective):
         return BlockSum(group, partial, self.dtype)
 
     def _sum_subtrees(self, group_index: int, ranks: range, nodes: Sequence[Subtree]) -> dict[Subtree, Tensor]:
-        """Return the sum of the encoded inputs over each of ``nodes``, which together cover the local ``ranks``."""
+        """Return the sum of the encoded inputs in each subtree of ``nodes``. The subtrees cover the local ``ranks``."""
         running = self.requests[self.local_position(group_index, ranks[0])].tensor
         if isinstance(running, RunningSum):
             self.record_descriptors(running.sent)
@@ -278,7 +278,7 @@ class BlockBroadcast(BlockCollective):
 
 
 def _get_size(request: Collective) -> tuple[object, ...]:
-    """Return what the ranks of a process group must agree on. The label has the cost of encoding packed payloads."""
+    """Return the shape, dtype and label, which all ranks must agree on. The label includes the encoding cost."""
     return request.tensor.shape, request.tensor.dtype, request.label
 
 
@@ -297,14 +297,15 @@ BLOCK_COLLECTIVES: dict[type, Any] = {
 
 
 class UnequalCollective:
-    """One collective call whose size differs between process groups, executed separately for each.
+    """One collective call whose tensor size differs between process groups, executed separately for each group.
 
     Args:
-        parts: By the index of each local group on the axis, its collective and its workers' positions in the block.
-        count: The number of groups on the axis.
+        parts: Maps the index of each process group that has local workers to the group's collective and to the
+            positions of those workers in the block.
+        count: The number of process groups on the mesh axis.
 
     Attributes:
-        ops: The records of the collective. The first local group stands in for those of other processes.
+        ops: The timing records. A group without local workers is recorded with the size of the first local group.
     """
 
     def __init__(self, parts: dict[int, tuple[BlockCollective, Sequence[int]]], count: int) -> None:

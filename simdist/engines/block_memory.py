@@ -24,12 +24,13 @@ from simdist.program import MeshShape
 from simdist.program.requests import AllGather, Reduce, ReduceScatter
 
 T = TypeVar("T")
-#: Computing this many bytes of gradients takes far longer than mapping the memory of their partial sums again.
+#: Freed memory is returned to the operating system once this many bytes of gradients have been summed. Computing that
+#: many takes far longer than allocating the memory again.
 _RELEASE_AFTER_BYTES = 2**32
 
 
 class FlatParts:
-    """Vectors that stand for their concatenation in an all-gather, which then returns every rank's vectors."""
+    """A list of vectors that is all-gathered as if concatenated. The result is the list of vectors of every rank."""
 
     def __init__(self, parts: Sequence[Tensor]) -> None:
         self.parts = parts
@@ -39,7 +40,7 @@ class FlatParts:
 
 @dataclass(eq=False)
 class RunningSum:
-    """The sum of the local ranks' inputs to one reduction. It stands for each of those inputs in the request.
+    """The sum of the local ranks' inputs to one reduction, which each of those ranks passes in place of its input.
 
     Attributes:
         shape: Shape of one rank's input.
@@ -54,12 +55,12 @@ class RunningSum:
     subtrees: dict[Subtree, Tensor]
 
     def add(self, value: Tensor, rank: int, group_size: int, owned: bool = False) -> None:
-        """Add the summand of ``rank``, in ascending order of ranks. With ``owned``, summands are overwritten."""
+        """Add the summand of ``rank``; ranks must come in ascending order. ``owned`` allows overwriting summands."""
         *path, node = _list_subtrees(rank, group_size)
         while path and (left := (path[-1][0], node[0])) in self.subtrees:
             # A sum of several ranks belongs to this object, whereas a single summand may be the caller's tensor.
             earlier = self.subtrees.pop(left)
-            if not (owned and value is earlier):  # see BlockMemory.find_partial_sum
+            if not (owned and value is earlier):  # else the caller has already added to it (see find_partial_sum)
                 value = earlier.add_(value) if owned or left[1] - left[0] > 1 else earlier + value
             node = path.pop()
         self.subtrees[node] = value
@@ -115,7 +116,10 @@ class BlockMemory:
         return FlatParts(parts) if separable and len({x.dtype for x in parts}) == 1 else None
 
     def find_partial_sum(self, request: Reduce | ReduceScatter, key: Hashable, worker: int) -> Tensor | None:
-        """Return the sum to which a worker's input is added first, if it exists and the codec changes nothing."""
+        """Return the partial sum that the worker's input is added to first, so that the caller can add to it in place.
+
+        Returns None if there is no such sum yet, or if the codec could change the input.
+        """
         group = self._mesh.group(request.axis.name, worker)
         codec = self._coder_for(request).codec
         total = self._sums.get((key, group))

@@ -1,9 +1,9 @@
 """A sum over a process group whose ranks are spread over several processes (*blocks*).
 
 A large sum that every process needs is computed like a ring all-reduce: each process sums one slice of the elements,
-and then sends that slice to the others. Processes on one machine first do so among themselves, so that the links
-between machines carry as much as if each had one process. Every element still follows the pairwise tree over the
-whole group (:mod:`simdist.engines.collective_ops`), so the result does not depend on the slices.
+and then sends that slice to the others. Processes on the same machine first reduce among themselves, so that the
+traffic between machines is that of one process per machine. Every element is still summed by the pairwise tree over the
+whole group (:mod:`simdist.engines.collective_ops`), so the result does not depend on the slicing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch import Tensor
 from simdist.engines.collective_ops import Subtree, combine_subtree_sums, covering_subtrees
 from simdist.engines.ipc.base import TensorSpec
 
-#: Bytes per process that slicing must save to be worth further rounds.
+#: A sum is sliced only if that saves this many bytes per process, because slicing takes more rounds of messages.
 MIN_SAVED_BYTES = 2**15
 
 
@@ -28,6 +28,9 @@ class BlockGroup:
     """A process group, split into the ranks that this process hosts and those that each other process hosts.
 
     Args:
+        members: The worker index of each rank in the group.
+        local, blocks: The workers of this process, and those of every process.
+        me: The index of this process in ``blocks``.
         machines: The machine of each process, if known.
     """
 
@@ -59,30 +62,30 @@ def ranks_in_block(members: Sequence[int], block: range) -> range:
 
 
 class _Share(NamedTuple):
-    """The ranks whose sum a process holds at one level of a sliced sum, and the elements for which it does."""
+    """The part of a sliced sum that one process holds at one level: the sum over ``ranks`` of a slice ``elements``."""
 
     ranks: range
     elements: range
 
     def intersect(self, upper: _Share) -> range:
-        """Return the elements that this share contributes to one of the next level."""
+        """Return the elements that this share contributes to the share ``upper`` of the next level."""
         if self.ranks.start not in upper.ranks:
             return range(0)
         return range(max(self.elements.start, upper.elements.start), min(self.elements.stop, upper.elements.stop))
 
     def cut(self, x: Tensor, elements: range) -> Tensor:
-        """Return a view of some ``elements`` of ``x``, which holds those of this share."""
+        """Return a view of ``elements`` in ``x``, the flat tensor that holds this share's elements."""
         return x.narrow(0, elements.start - self.elements.start, len(elements))
 
 
-#: The share of each process, in order.
+#: Maps each process index, in ascending order, to that process's share.
 _Level = dict[int, _Share]
 _Partial = Mapping[Subtree, Tensor]
 _Arrived = Mapping[int, Iterator[Tensor]]
 
 
 class BlockSum:
-    """One sum of a process group, of which this process has added up its own ranks.
+    """One sum over a process group, completed in rounds of messages from each process's sum over its own ranks.
 
     Args:
         partial: The sums of the subtrees that cover the local ranks, in order.
@@ -130,6 +133,7 @@ class BlockSum:
         return total
 
     def _sum_directly(self, select: Callable[[Tensor, range], Tensor]) -> Generator[None, _Arrived, None]:
+        """Complete the sum in one round, in which each process sends its partial sums to every other process."""
         group = self._group
         own = {node: select(x, group.local) for node, x in self._partial.items()}
         spec = TensorSpec.of(next(iter(own.values())))
@@ -141,6 +145,7 @@ class BlockSum:
         self._partial = own | remote
 
     def _sum_slices(self, levels: Sequence[_Level]) -> Generator[None, _Arrived, None]:
+        """Complete the sum by a reduce-scatter up through ``levels``, followed by an all-gather back down."""
         shape = next(iter(self._partial.values())).shape
         # Slices of a contiguous tensor are views, so the messages take no memory of their own.
         self._partial = {node: x.contiguous().view(-1) for node, x in self._partial.items()}
@@ -186,12 +191,12 @@ class BlockSum:
 
 
 def _plan_levels(group: BlockGroup, sample: Tensor) -> list[_Level]:
-    """Return the shares from single processes up to the whole group, or nothing if slices would not save enough."""
+    """Return the levels of a sliced sum (processes, machines, whole group), or [] if slicing saves too little."""
     ranks = dict(sorted({group.me: group.local, **group.others}.items()))
     count = len(ranks)
     length = sample.numel()
     subtrees = sum(len(group.list_subtrees(own)) for own in ranks.values())
-    # All processes together send this many copies of the tensor.
+    # The traffic of all processes together without and with slicing, in multiples of the tensor's size.
     direct = subtrees * (count - 1)
     sliced = subtrees * (count - 1) / count + count - 1
     if length < count or direct == sliced or (direct - sliced) * sample.nbytes < count * MIN_SAVED_BYTES:

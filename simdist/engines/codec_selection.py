@@ -29,7 +29,7 @@ from simdist.program.transfer_labels import Label
 
 COLLECTIVES = (Reduce, AllGather, ReduceScatter, AllToAll, Broadcast)
 
-#: Purposes of the transfers that feed forward and backward (parameters) or come out of them (gradients).
+#: Transfer purposes whose tensors the forward and backward passes consume (parameters) or produce (gradients).
 PASS_PURPOSES = ("param_gather", "grad_reduce")
 
 #: Purposes of the transfers that carry the parameter changes of independent replicas.
@@ -43,9 +43,10 @@ class WireCodecs:
     """The codec that a run uses for each kind of payload: parameters, gradients, low-rank factors and statistics.
 
     Attributes:
+        names: Maps each payload kind to the name of its codec.
         seed: Seed for codecs with stochastic rounding.
-        computes: Compute dtype of forward and backward, or None for the run's dtype. Parameters and gradients that are
-            sent in this dtype cost nothing to decode and encode, respectively.
+        computes: Compute dtype of forward and backward, or None for the run's dtype. If the wire has this dtype,
+            decoding parameters and encoding gradients cost nothing.
     """
 
     names: Mapping[str, str]
@@ -96,7 +97,7 @@ def describe_diagnostic(request: Collective) -> CollectiveOp:
 
 
 def describe_local(request: Request) -> ComputeOp | SleepOp:
-    """Convert a compute or sleep request to the tensor-free record that the timing simulation uses."""
+    """Convert a compute, sleep or async-handle request to the tensor-free record that the timing simulation uses."""
     if isinstance(request, Compute):
         label = request.label
         return ComputeOp(

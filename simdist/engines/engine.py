@@ -104,7 +104,7 @@ class Engine(BaseEngine):
         """
 
     def write(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Store the states of :meth:`save` in ``folder``, and return where each range of workers is."""
+        """Write the states from :meth:`save` to ``folder``, and return where each range of workers is stored."""
         return write_blocks(folder, self.save())
 
     @abstractmethod
@@ -120,7 +120,7 @@ class Engine(BaseEngine):
     @property
     @abstractmethod
     def intact_after(self) -> int | None:
-        """The last step whose states :meth:`save` can still write after a failure, or None if they are lost."""
+        """The step whose worker states :meth:`save` can still write after a failure, or None if the states are lost."""
 
     @abstractmethod
     def parameters(self) -> dict[str, Tensor]:
@@ -181,7 +181,7 @@ class LocalEngine(Engine):
         return self._block.parameters()
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full model parameters of each worker that has them. A cohort gives those of its first worker."""
+        """Return the full model parameters of each worker that has them; for stacked workers, those of the first."""
         pairs = zip(self._block.workers, self._block.list_parameters(), strict=True)
         return [worker.ops.plain(params) for worker, params in pairs if params]
 

@@ -17,8 +17,9 @@ class BackwardResult(NamedTuple):
 
     Attributes:
         gradients: Gradients of all trainable parameters, with zeros for unused ones.
-        loss: The loss, followed by a 1 or 0 for whether each of :attr:`Objective.tracked_params`, if any, received a
-            gradient, and with :attr:`Objective.counts_unlabeled` by the number of micro-batches without labels.
+        loss: The scalar loss, or a vector if :attr:`Objective.tracked_params` is not empty: the loss, then 1 or 0 for
+            whether each tracked parameter received a gradient, then (with :attr:`Objective.counts_unlabeled`) the
+            number of micro-batches without labels.
         buffers: Model buffers after the last micro-batch.
     """
 
@@ -91,7 +92,7 @@ def fill_missing_gradients(total: Params, objective: Objective, params: Params) 
 
 
 def append_usage_flags(loss: Tensor, reached: Params, objective: Objective, parts: Sequence[Tensor] = ()) -> Tensor:
-    """Extend ``loss`` as :attr:`BackwardResult.loss` describes, given the gradients and the micro-batches' losses."""
+    """Build :attr:`BackwardResult.loss` from ``loss``, the gradients ``reached`` and micro-batch losses ``parts``."""
     if not objective.tracked_params:
         return loss
     flags = [float(name in reached) for name in objective.tracked_params]

@@ -1,8 +1,8 @@
 """The lockstep loop, which advances all worker coroutines of a process together and records their requests.
 
-Workers advance one *wave*, a set of collectives and computations issued together, at a time. Every process of a run
-executes this loop independently. Processes synchronize only through :class:`Exchange.swap`, so collectives need no
-central coordinator.
+Workers advance one *wave* at a time. A wave is a set of collectives and computations that are issued together. Every
+process of a run executes this loop independently. Processes synchronize only through :meth:`Exchange.swap`, so
+collectives need no central coordinator.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from simdist.program.program import Donation, Program
 from simdist.program.requests import Collective, Request, Wave
 from simdist.program.state_serialization import find_device, from_plain, to_plain
 
-#: Called after every wave with the step's descriptors so far. A paced run sleeps here to delay transfers.
+#: Called after every wave with the step's timing records so far. It may sleep to delay transfers in real time.
 PacingCallback = Callable[[StepOps], None]
 
 
@@ -145,9 +145,9 @@ class PendingCollective(Protocol):
 def exchange_collectives(
     exchange: Exchange, parts: Sequence[PendingCollective], topic: WaveHeader, sums: Sequence[BlockSum] = ()
 ) -> dict[int, Iterator[Tensor]]:
-    """Complete ``sums``, and return the tensors that arrive for ``parts``. All of these were issued together.
+    """Exchange the tensors of one wave: complete ``sums``, and return the tensors received for ``parts``, by process.
 
-    Each round takes one message per pair of processes, and only large sums need more than one.
+    Each round sends one message per pair of processes. Only large sums need more than one round.
     """
     arrived = remaining = _swap_tensors(exchange, [*sums, *parts], topic)
     while sums := [total for total in sums if not total.is_complete]:
@@ -198,7 +198,7 @@ def _signature(request: Request) -> tuple[Any, ...]:
 
 
 def _are_alike(wave: Wave, other: Wave) -> bool:
-    """Return whether two workers' requests differ at most in the sizes of collectives, and their cost of encoding."""
+    """Return whether two workers' requests are equal, apart from the tensor sizes and encoding costs of collectives."""
     if list(map(_signature, wave)) == list(map(_signature, other)):
         return True
     return [_signature(_omit_costs(one)) for one in wave] == [_signature(_omit_costs(one)) for one in other]
@@ -233,11 +233,12 @@ class LockstepBlock:
         self.states: list[Any] = []
         #: The last step that all workers completed. ``states`` are the states after that step.
         self.completed = 0
+        #: Lets the next step overwrite ``states`` in place, and records whether it did. None forbids overwriting.
         self._donation: Donation | None = Donation()
 
     @property
     def intact(self) -> bool:
-        """Whether ``states`` are unmodified, which a step that failed during an in-place update does not leave them."""
+        """Whether ``states`` are still valid. False if a step failed after it began to update them in place."""
         return self._donation is None or not self._donation.used
 
     @trap_exit(ProgramError)
@@ -296,8 +297,8 @@ class LockstepBlock:
             self.states = [from_plain(like, plain) for like, plain in zip(self.states, saved, strict=True)]
         except ProgramError as error:
             raise InputError(f"the checkpoint does not fit this program: {error}") from error
-        # Restored workers may share tensors, until a step has given each its own.
         self.completed = step
+        # Restored workers may share tensors, so the next step must not update them in place.
         self._donation = None
 
     @property
@@ -309,7 +310,7 @@ class LockstepBlock:
         return self.workers[0].ops.plain(self.list_parameters()[0])
 
     def list_parameters(self) -> list[dict[str, Tensor]]:
-        """Return the full model parameters as seen by each of this process's workers, or by their cohort."""
+        """Return the full model parameters as seen by each of this process's workers, or once if they are stacked."""
         results, _ = self._drive(
             [self.program.parameters(worker, state) for worker, state in zip(self.workers, self.states, strict=True)]
         )

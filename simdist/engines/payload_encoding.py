@@ -31,9 +31,9 @@ COLLECTIVE_NAMES: dict[type, str] = {
     Broadcast: "broadcast",
 }
 
-#: Descriptors of earlier requests, by everything that determines them apart from the run's codecs.
+#: Timing records of earlier requests, keyed by everything that determines them except the run's fixed codecs.
 DescriptorCache = dict[Hashable, tuple[CollectiveOp, ...]]
-#: The cache is emptied at this size, because sizes that depend on the data need not repeat.
+#: The cache is cleared at this many entries, because data-dependent payload sizes would let it grow without bound.
 _MAX_CACHED_DESCRIPTORS = 4096
 
 
@@ -60,7 +60,7 @@ class RequestCodec:
     Attributes:
         passes: The compute dtype in which gathered parameters are consumed and scattered gradients are produced, or
             None for the dtype of the input.
-        cache: Descriptors shared by all requests of a run, most of which recur in every step.
+        cache: Timing records shared by all requests of a run, since most requests recur in every step.
     """
 
     codec: Codec | None
@@ -158,7 +158,7 @@ class RequestCodec:
         return slices
 
     def encode(self, x: Tensor, members: GroupRanks, slices: int = 0) -> Payload:
-        """Encode every worker's tensor; ``slices`` counts the dimensions, after the workers', that index messages."""
+        """Encode each worker's tensor. ``slices`` dimensions after the worker dimensions index separate messages."""
         if self.codec is None:
             return (x,)
         return encode_messages(self.codec, self._expand_ranks(x, members), members.lead + slices, self._noise(members))
@@ -254,7 +254,7 @@ class RequestCodec:
         phases = self.phases
         size = sent.payload * (request.axis.size if phases == ("all_gather",) else 1)
         codec_label = label.encoding or self.codec.label
-        # A reduction with several phases is not split by gradient.
+        # Overlap scheduling can split a reduction into buckets of gradients only if it is a single collective.
         gradients = request.gradients if isinstance(request, Reduce) and len(phases) == 1 else ()
         return tuple(
             CollectiveOp(
