@@ -9,7 +9,7 @@ from math import prod
 import torch
 from torch import Tensor
 
-#: Elements per block and thread. Larger temporaries leave the cache, and smaller ones spend their time in Python.
+#: Elements per block and thread. Larger blocks do not fit in the cache, and smaller ones add too much Python overhead.
 BLOCK_ELEMENTS = 2**17
 
 
@@ -22,8 +22,8 @@ def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor)
     """Return ``formula(*operands)`` without allocating full-size temporaries on the CPU.
 
     Args:
-        formula: An elementwise function whose results all depend on the first operand. It must use only arithmetic
-            and square roots, whose bits do not depend on an element's position in a block.
+        formula: An elementwise function whose results all depend on the first operand. It must use only basic
+            arithmetic and square roots, which round identically wherever an element lies in a block.
         operands: Tensors that broadcast against each other.
     """
     first = operands[0]
@@ -45,10 +45,10 @@ def map_blockwise(formula: Callable[..., tuple[Tensor, ...]], *operands: Tensor)
 def multiply_blockwise(a: Tensor, b: Tensor) -> Tensor:
     """Return ``a @ b`` for batches ``[replicas or 1, ..., matrices, rows, columns]``, a few replicas at a time.
 
-    If the replicas share ``b``, ``torch.matmul`` would copy it for each of them.
+    Broadcasting in ``torch.matmul`` would otherwise copy a ``b`` that the replicas share once for every replica.
     """
     is_shared = a.ndim == b.ndim > 3 and b.shape[0] == 1 < a.shape[0]
-    # Several threads multiply a batch of one by another kernel, which rounds differently.
+    # With several threads, torch multiplies a batch of one matrix with a different kernel, which rounds differently.
     if not (is_shared and has_blocks(a) and prod(a.shape[1:-2]) > 1):
         return a @ b
     replicas = max(1, 4 * BLOCK_ELEMENTS // a[0].numel())

@@ -2,8 +2,8 @@
 
 FLOP counts of decompositions come from :mod:`simdist.linalg.flops`.
 
-Launch counts are fitted to cuSOLVER timings for small matrices at 4 us per launch (docs/costs.md): QR takes 8 plus 1.5
-per column, Cholesky one per four columns, and SVD 12 per column. QR and SVD are launched once per matrix
+Launch counts are fitted to cuSOLVER timings for small matrices at 4 us per launch (docs/costs.md). QR takes 8 launches
+plus 1.5 per column, Cholesky one per four columns, and SVD 12 per column. QR and SVD are launched once per matrix
 (pytorch/pytorch#143281); matmuls and Cholesky once per batch.
 """
 
@@ -16,8 +16,10 @@ from dataclasses import dataclass, replace
 from simdist.compute_types import MatmulDtype, OpClass
 from simdist.linalg.flops import count_cholesky, count_qr, count_svd, count_triangular_solve
 
-#: Kernel launches of a QR: per matrix and per column.
-_QR_KERNELS, _QR_COLUMN = 8, 1.5
+#: Kernel launches of a QR per matrix.
+_QR_KERNELS = 8
+#: Additional kernel launches of a QR per column.
+_QR_COLUMN = 1.5
 
 
 @dataclass(frozen=True)
@@ -65,13 +67,14 @@ def matmul_cost(m: int, n: int, k: int, matrices: float = 1) -> Cost:
 def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetric: bool = False) -> Cost:
     """Return the cost of ``steps`` quintic Newton-Schulz iterations.
 
-    For a matrix Y with sides s <= l, each iteration takes 2 s^2 l FLOPs for ``A = Y Y^T``, 2 s^3 for ``A A`` and 2 s^2
-    l for the final matmul with Y.
+    For a matrix Y with sides s <= l, each iteration takes ``2 s^2 l`` FLOPs for ``A = Y Y^T``, ``2 s^3`` for ``A A``
+    and ``2 s^2 l`` for the final matmul with Y.
 
     Args:
         symmetric: whether the kernels compute only half of the two symmetric matmuls.
     """
-    short, long = min(m, n), max(m, n)
+    short = min(m, n)
+    long = max(m, n)
     symmetric_flops = (2.0 * short**2 * long + 2.0 * short**3) / (2 if symmetric else 1)
     numbers = 3 * short * long + 4 * short**2
     return Cost(
@@ -80,7 +83,7 @@ def newton_schulz_cost(m: int, n: int, steps: int, matrices: float = 1, symmetri
 
 
 def householder_qr_cost(rows: int, columns: int, matrices: float = 1) -> Cost:
-    """Return the cost of Householder QRs: ``2 rows columns^2 - 2/3 columns^3`` FLOPs each for R and Q, per matrix."""
+    """Return the cost of Householder QRs. R and Q each take ``2 rows columns^2 - 2/3 columns^3`` FLOPs per matrix."""
     flops = count_qr(rows, columns)
     return Cost(
         matrices * flops,
@@ -111,7 +114,8 @@ def cholesky_qr_cost(rows: int, columns: int, matrices: float = 1, passes: int =
 
 def svd_cost(m: int, n: int, matrices: float = 1) -> Cost:
     """Return the cost of a thin SVD with both factors, via QR: ``6 long short^2 + 20 short^3`` FLOPs per matrix."""
-    short, flops = min(m, n), count_svd(m, n)
+    short = min(m, n)
+    flops = count_svd(m, n)
     return Cost(
         matrices * flops, matrices * 3 * m * n, "factorisation", math.ceil(matrices) * 12 * short, is_batched=False
     )
@@ -122,7 +126,8 @@ def krylov_cost(m: int, n: int, k: int, width: int, iterations: int, matrices: f
 
     They cover the matmuls, the QRs, the projection, its small SVD, and the final sum of singular pairs.
     """
-    short, long = min(m, n), max(m, n)
+    short = min(m, n)
+    long = max(m, n)
     span = min((iterations + 1) * width, short)
     times = 2 * iterations + 1
     blocks = householder_qr_cost(short, width, matrices * (iterations + 1))

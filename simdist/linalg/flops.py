@@ -9,7 +9,8 @@ from __future__ import annotations
 
 def count_geqrf(m: int, n: int) -> float:
     """Return the FLOPs of computing R and the Householder reflectors of a QR (LAPACK ``geqrf``)."""
-    long, short = max(m, n), min(m, n)
+    long = max(m, n)
+    short = min(m, n)
     return 2.0 * long * short**2 - 2.0 * short**3 / 3
 
 
@@ -31,7 +32,8 @@ def count_qr(m: int, n: int, mode: str = "reduced") -> float:
 
 def count_svd(m: int, n: int, full: bool = False, vectors: bool = True) -> float:
     """Return the FLOPs of an m x n SVD that starts with a QR (R-SVD), with full, thin or no singular vectors."""
-    long, short = max(m, n), min(m, n)
+    long = max(m, n)
+    short = min(m, n)
     if not vectors:
         return 2.0 * long * short**2 + 2.0 * short**3
     return 4.0 * long**2 * short + 22.0 * short**3 if full else 6.0 * long * short**2 + 20.0 * short**3

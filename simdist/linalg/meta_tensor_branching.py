@@ -8,7 +8,7 @@ from typing import TypeAlias, TypeVar
 from torch import Tensor
 
 T = TypeVar("T", bool, int)
-#: :func:`decide` for a condition, or a replacement that returns the planned outcome without waiting for the device.
+#: The signature of :func:`decide` for a bool. A substitute may return ``planned`` to avoid a device synchronization.
 Decide: TypeAlias = Callable[[Tensor, bool], bool]
 
 

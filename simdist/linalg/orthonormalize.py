@@ -14,8 +14,10 @@ from torch import Tensor
 from simdist.linalg.meta_tensor_branching import Decide, decide
 from simdist.linalg.upcast import reduced_q
 
-#: Smallest positive float16, and the largest, at which the ``fp16`` codec saturates.
-_FP16_MIN, _FP16_MAX = 2.0**-24, torch.finfo(torch.float16).max
+#: Smallest positive float16.
+_FP16_MIN = 2.0**-24
+#: Largest float16, at which the ``fp16`` codec saturates.
+_FP16_MAX = torch.finfo(torch.float16).max
 
 
 def orthonormalize(p: Tensor) -> Tensor:
@@ -55,9 +57,9 @@ class GramFactor(NamedTuple):
         lower: lower triangular with positive diagonal, float64 ``[..., r, r]``; dropped columns are unit vectors.
         weight: reciprocal column norms of W, float64 ``[..., 1, r]``; zero for dropped columns.
         keep: ``[..., 1, r]``, False for dropped columns.
-        dependent: ``[..., 1, 1]``, whether factorizing W directly could do better. True if the Gram matrix is not
-            finite, or if a column above the noise floor was dropped as dependent within the Gram matrix's rounding
-            error.
+        dependent: ``[..., 1, 1]``, whether a QR of W itself could keep more columns. True if the Gram matrix is not
+            finite, or if a column above the noise floor was dropped because it is dependent within the Gram matrix's
+            rounding error.
         precision: relative rounding error of the Gram matrix, ``[..., 1, 1]``; see :func:`infer_precision`.
     """
 
@@ -69,7 +71,7 @@ class GramFactor(NamedTuple):
 
     @property
     def has_16_bits(self) -> Tensor:
-        """Whether the Gram matrix may have been rounded to 16 bits, ``[..., 1, 1]``. That includes all-zero ones."""
+        """Whether the Gram matrix may have been rounded to 16 bits, ``[..., 1, 1]``. True for an all-zero matrix."""
         return self.precision > torch.finfo(torch.float32).eps
 
     @property
@@ -135,8 +137,8 @@ def factorize_gram(
 ) -> GramFactor:
     """Factorize a Gram matrix ``W^T W`` (``[..., r, r]``) so that ``W R^-1`` has orthonormal columns.
 
-    Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. That makes
-    it harmless that column norms in Dion differ by factors of up to 7000.
+    Columns are first scaled to unit norm, because Cholesky's error depends on the scaled condition number. Large
+    differences between column norms, which reach a factor of 7000 in Dion, therefore cost no accuracy.
 
     A column is dropped if it is zero, is rounding noise relative to the whole matrix, or depends on earlier columns,
     since normalizing it would only amplify noise. All columns are dropped if the Gram matrix overflowed or saturated in
@@ -147,9 +149,10 @@ def factorize_gram(
         length: number of rows of W, i.e. the number of terms summed in float64 for each entry.
         noise: a column is noise if its component orthogonal to the earlier columns is below this fraction of W's
             Frobenius norm.
-        blocks: the matrices are column blocks of one W, ``[..., blocks, r, r]``, and ``noise`` refers to its norm.
+        blocks: whether the matrices ``[..., blocks, r, r]`` belong to column blocks of one W, to whose Frobenius norm
+            ``noise`` then refers.
         floor: ``[..., r]``, minimum norm of each column's orthogonal component; overrides ``noise``.
-        decide: selects the slow path for dependent columns.
+        decide: evaluates the branch that selects the slower factorization for dependent columns.
     """
     low_rank = gram.shape[-1]
     precision = infer_precision(gram).squeeze(-1)
@@ -167,8 +170,9 @@ def factorize_gram(
     scaled = weight.unsqueeze(-1) * gram * weight.unsqueeze(-2)
     # Dropped columns become unit vectors, so they neither break the factorization nor affect the other columns.
     scaled = scaled + torch.diag_embed((~above_noise).double())
-    # A pivot (a squared sine) below this tolerance is rounding error. The worst-case bound, r times the precision,
-    # would reject every column of a bfloat16 Gram matrix for r >= 128.
+    # A pivot is the squared sine of the angle between a column and the span of the earlier columns. Pivots below this
+    # tolerance are rounding error. The worst-case bound, r times the precision, would reject every column of a bfloat16
+    # Gram matrix for r >= 128.
     rounding = precision + half.squeeze(-1) * _FP16_MIN * weight.square()
     tolerance = min(low_rank, 4) * rounding + 10 * low_rank * math.sqrt(length) * torch.finfo(torch.float64).eps
     tolerance = torch.maximum(tolerance, min_square * weight.square())
@@ -192,7 +196,7 @@ def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFa
     A 16-bit Gram matrix cannot distinguish nearly parallel columns from dependent ones, and float16 also loses very
     small and very large columns. Shifted Cholesky QR (arXiv 1809.11085) keeps the resulting Q bounded and improves its
     conditioning. Unless this is the ``last`` Cholesky QR pass, all columns are kept and the next pass decides which to
-    drop. Other matrices keep ``plain``.
+    drop. Matrices that need no shift keep their factor from ``plain``.
     """
     shifts = plain.has_16_bits & torch.isfinite(gram).all(dim=(-2, -1), keepdim=True)
     keep = plain.keep if last else plain.keep | shifts
@@ -218,7 +222,7 @@ def stabilize_gram_factor(plain: GramFactor, gram: Tensor, last: bool) -> GramFa
 def _cholesky_without_dependent_columns(gram: Tensor, tolerance: Tensor) -> tuple[Tensor, Tensor]:
     """Run Cholesky column by column, replacing any column whose pivot is at most ``tolerance`` by a unit vector.
 
-    Returns the factor L and the mask of kept columns.
+    ``gram`` is ``[..., r, r]``. Returns the lower-triangular factor and the mask ``[..., r]`` of kept columns.
     """
     low_rank = gram.shape[-1]
     lower = torch.zeros_like(gram)

@@ -1,9 +1,9 @@
 """Thresholds below which a direction of a matrix is rounding error.
 
 Independent errors of relative size e in the entries of an m x n matrix have a spectral norm of about
-``e (m^-1/2 + n^-1/2)`` times its Frobenius norm, so both thresholds fall with size. Weak directions that
-a 16-bit dtype keeps are inaccurate. A QR from a Gram matrix also drops a column whose squared sine to the earlier ones
-is below about ``4 eps`` of ``wire.statistics``.
+``e (m^-1/2 + n^-1/2)`` times the matrix's Frobenius norm, so both thresholds decrease as the matrix grows. In a 16-bit
+dtype, directions just above the threshold are kept but inaccurate. Cholesky QR also drops a column if the squared sine
+of its angle to the earlier columns is below about ``4 eps``, for the dtype set by ``wire.statistics``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-#: A matrix counts as rank-deficient only if all its other directions exceed the rounding error by this factor.
+#: Weak directions are dropped only if all other directions of the matrix exceed the rounding error by this factor.
 _GAP = 4
 
 

@@ -1,7 +1,7 @@
 """Batches whose trailing all-zero entries occupy no memory on the CPU.
 
-Such a batch has its full shape, so collectives and checkpoints see the padding. Its storage is an anonymous mapping, of
-which the operating system provides only the pages that are written.
+Such a batch has its full shape, so collectives and checkpoints see the padding. Its storage is an anonymous ``mmap``,
+for which the operating system allocates only the pages that are written.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from math import prod
 import torch
 from torch import Tensor
 
-#: Less padding than this is cheaper to write than to map.
+#: Padding of fewer bytes than this is allocated normally, which is cheaper than an ``mmap``.
 MIN_PADDING_BYTES = 2**19
-#: Attribute that holds the number of entries before the padding, which saves reading the padding to check it.
+#: Name of the tensor attribute that stores the number of entries before the padding, so the padding need not be read.
 _FILLED = "_simdist_filled_entries"
 
 
 def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
-    """Pad ``x`` with zeros to ``count`` entries along ``dim``. Only :func:`skip_padding` may modify it."""
+    """Pad ``x`` with zeros to ``count`` entries along ``dim``. Only :func:`skip_padding` may modify the result."""
     shape = list(x.shape)
     filled = x.shape[dim]
     if filled == count:
@@ -35,7 +35,7 @@ def pad_batch(x: Tensor, dim: int, count: int) -> Tensor:
 
 
 def map_batch(shape: Sequence[int], dtype: torch.dtype, filled: int) -> Tensor:
-    """Return CPU zeros that occupy memory only where they are written, which must be the first ``filled`` entries."""
+    """Return CPU zeros whose memory is allocated on first write. Only the first ``filled`` entries may be written."""
     pages = mmap.mmap(-1, prod(shape) * dtype.itemsize, flags=mmap.MAP_PRIVATE)
     batch = torch.frombuffer(pages, dtype=dtype).view(tuple(shape))
     setattr(batch, _FILLED, filled)
@@ -48,17 +48,20 @@ def skip_padding(
     """Return ``function(*padded, *others)``, without computing or storing the matrices that only pad the batch.
 
     Args:
-        function: Maps batches ``[..., matrices, rows, columns]`` to another, one matrix at a time. Its result must be
-            zero where all of ``padded`` are. It may overwrite and return its first argument.
-        filled: The number of matrices before the padding. If a lossy codec has put values into the padding of
-            ``padded``, everything is computed.
+        function: Maps batches ``[..., matrices, rows, columns]`` to one such batch, treating each matrix independently.
+            It must return a zero matrix wherever all of ``padded`` are zero. It may overwrite and return its first
+            argument.
+        filled: The number of matrices before the padding. If a lossy codec has made the padding of ``padded`` nonzero,
+            the whole batch is computed.
     """
-    operands, count = (*padded, *others), padded[0].shape[-3]
-    filled = max(filled, 2)  # Several threads multiply a batch of one by another kernel, which rounds differently.
+    operands = (*padded, *others)
+    count = padded[0].shape[-3]
+    # With several threads, torch multiplies a batch of one matrix with a different kernel, which rounds differently.
+    filled = max(filled, 2)
     if filled >= count:
         return function(*operands)
     batches = [x for x in operands if isinstance(x, Tensor) and x.ndim >= 3 and x.shape[-3] == count]
-    # The result would lose a transposed layout, and later products would round differently.
+    # Padding the result would make a transposed layout contiguous, and later matmuls would round differently.
     suitable = padded[0].is_contiguous()
     large = any(_is_worth_mapping(x, x.numel() // count * (count - filled)) for x in batches)
     if not (large and suitable and all(_has_zero_padding(x, filled) for x in padded)):
@@ -71,7 +74,7 @@ def skip_padding(
 
 
 def mark_nonzero_matrices(x: Tensor) -> Tensor:
-    """Return whether each matrix has an element other than zero, as ``[..., matrices, 1, 1]``."""
+    """Return whether each matrix has a nonzero element, ``[..., matrices, 1, 1]``. False for a matrix with a NaN."""
     # Use two reductions, because ``x != 0`` would allocate a mask as large as ``x``.
     return (x.amax((-2, -1), keepdim=True) > 0) | (x.amin((-2, -1), keepdim=True) < 0)
 
