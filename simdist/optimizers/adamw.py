@@ -17,7 +17,7 @@ from simdist.program import Worker
 from simdist.program.state_layout import StateLayout
 from simdist.settings import PositiveFloat
 
-#: On a GPU, blocks only bound the memory of temporaries, and each costs a dozen kernel launches.
+#: Elements per block on a GPU. Blocks there only limit temporary memory, and each costs a dozen kernel launches.
 _DEVICE_BLOCK_ELEMENTS = 2**24
 
 
@@ -83,7 +83,7 @@ class AdamWBase(Rule):
         if type(self).update is not AdamWBase.update:
             return None
         tensors = x, grad, state.mean, state.square
-        # Stacked replicas may still share one copy.
+        # Stacked replicas may still share one broadcast copy of a tensor, which cannot be updated in place.
         if not all((t.shape, t.dtype) == (x.shape, x.dtype) and t.is_contiguous() for t in tensors):
             return None
         step = state.step + 1
@@ -104,11 +104,11 @@ class AdamWBase(Rule):
         return _PendingMoments(self, stack, grads, self._compute_corrections(state.step + 1, state.mean.dtype))
 
     def _compute_corrections(self, step: Tensor, dtype: torch.dtype) -> list[Tensor]:
-        """Return the divisors that remove the bias of both moments."""
+        """Return the bias corrections ``1 - beta^step`` of the first and second moment."""
         return [(1 - beta**step).to(dtype) if step.ndim else 1 - beta**step for beta in self.betas]
 
     def _overwrite(self, stack: Stack, tensors: Sequence[Tensor], corrections: Sequence[Tensor], lr: float) -> None:
-        """Update ``tensors``, the parameters, gradient and two moments, block by block. The gradient stays."""
+        """Update ``tensors`` (parameters, gradient, both moments) in place by blocks. The gradient is only read."""
         beta1, beta2 = self.betas
         x = tensors[0]
         corrections = [one.expand_as(x) if one.ndim else one for one in corrections]
@@ -144,7 +144,7 @@ class AdamW(AdamWBase):
 
 
 class _PendingMoments(NamedTuple):
-    """An AdamW step, which sends nothing and so does all its work when it is applied."""
+    """A pending AdamW step. AdamW does not communicate, so all of its work happens in :meth:`apply`."""
 
     rule: AdamWBase
     stack: Stack

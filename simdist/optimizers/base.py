@@ -3,8 +3,8 @@
 ``init`` creates a state, and ``update`` maps (parameters, gradient, state) to new parameters and a new state.
 
 An optimizer updates a *stack* of same-shape parameters at once, so that one collective and one batched kernel serve
-many matrices. Each matrix in a stack can also be assigned to an *owner* (worker j orthonormalizes matrix j, as in
-microsoft/dion).
+many matrices. Each matrix in a stack can also be assigned to an *owner*, the one worker that processes it as a whole
+(worker j orthonormalizes matrix j, as in microsoft/dion).
 """
 
 from __future__ import annotations
@@ -53,15 +53,17 @@ class StepInputs(NamedTuple):
 
 
 class Closure(Protocol):
-    """The loss of a step's batches, averaged over the workers that share the update. Its time and bytes count."""
+    """Access to a step's loss, averaged over the workers that share the update. Calls cost simulated time and bytes."""
 
     async def average_loss(self) -> Tensor:
-        """Return the loss before the update, ``[...]``. Each mesh axis all-reduces one number."""
+        """Return the loss before the update, ``[...]``, which takes a scalar all-reduce on each mesh axis."""
 
     async def multiply_hessian(
         self, make: Callable[[str, tuple[int, ...]], Tensor]
     ) -> dict[Stack, tuple[Tensor, Tensor]]:
-        """Return each stack's rows of a vector z and of the exact product Hz, which is reduced like a gradient.
+        """Return this worker's rows of a vector z and of the exact Hessian-vector product Hz, for each stack.
+
+        Hz is reduced over workers like a gradient.
 
         Args:
             make: returns the part of z for a parameter's name and unsharded shape, the same on all workers.
@@ -97,9 +99,10 @@ class Rule(Settings, ABC):
     adapts_costs: ClassVar[bool] = False
     #: Whether the step size starts tiny and grows with the distance from a stored copy of the initial parameters.
     keeps_origin: ClassVar[bool] = False
-    #: Whether the update needs the loss or its Hessian, and so :meth:`prepare_with_closure`.
+    #: Whether the update needs the loss or its Hessian, in which case :meth:`prepare_with_closure` is called.
     needs_closure: ClassVar[bool] = False
-    #: Whether the method never modifies its inputs, which spares copying them. A subclass must set it again.
+    #: Whether :meth:`update` never modifies its inputs, so that they need no copy. A user's subclass must set this
+    #: itself, or it receives copies.
     leaves_inputs_unchanged: ClassVar[bool] = True
 
     @classmethod
@@ -127,21 +130,24 @@ class Rule(Settings, ABC):
 
     @property
     def step_pattern(self) -> StepPattern:
-        """Which steps issue the same operations, so that a plan can be extended to a whole run."""
+        """Which steps issue the same operations, so that a short dry run can be extrapolated to a whole run."""
         return StepPattern(self.cycle)
 
     @property
     def averages_exactly(self) -> bool:
-        """Whether the update depends only on the replicas' mean gradient, as it does if it never sees another."""
+        """Whether the update depends only on the mean of the replicas' gradients.
+
+        By default, it is True if :meth:`syncs_replicas` is not overridden, so that only the mean is ever received.
+        """
         return type(self).syncs_replicas is Rule.syncs_replicas
 
     @property
     def ascent_radius(self) -> float:
-        """Length of the ascent step after which training takes a second gradient, as SAM does; 0 if it takes none."""
+        """Length of the ascent step before a second gradient is computed, as in SAM; 0 without a second gradient."""
         return 0.0
 
     def unwrap(self) -> Rule:
-        """Return the optimizer that updates the parameters: this one, unless it only changes another's gradient."""
+        """Return the optimizer that updates the parameters: the wrapped one for a gradient wrapper, else ``self``."""
         return self
 
     def multiple(self, mesh: MeshShape) -> int:
@@ -149,15 +155,16 @@ class Rule(Settings, ABC):
         return 1
 
     def count_smallest_batch(self, stack: Stack) -> int:
-        """Return how many of the stack's entries :meth:`update` needs at once, to cost no more than their share.
+        """Return the smallest number of stack entries that :meth:`update` can process separately at no extra cost.
 
-        ``overlap.policy: dataflow`` starts the update of so many as soon as their gradients are ready, and
-        ``simdist.optim`` with ``buckets`` divides the stack accordingly. The default gives each owner one entry, unless
-        :attr:`adapts_costs` is set. An inherited answer counts only if trial updates confirm that it changes nothing.
+        ``overlap.policy: dataflow`` starts an update as soon as this many gradients are ready, and ``simdist.optim``
+        with ``buckets`` divides the stack accordingly. The default is one entry per owner, or the whole stack if
+        :attr:`adapts_costs` is set. If a user's subclass inherits this method, the result is used only after trial
+        updates have confirmed that splitting the stack changes nothing.
         """
         if self.elementwise:
             return 1
-        # Sizes that follow the values, such as an adaptive rank, are common to the stack.
+        # Data-dependent sizes, such as an adaptive rank, are chosen for the whole stack.
         return len(stack.names) if self.adapts_costs else self.multiple(stack.mesh)
 
     def check(self, shape: tuple[int, ...], name: str, mesh: MeshShape) -> None:
@@ -175,7 +182,10 @@ class Rule(Settings, ABC):
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        """How plans update tensor-parallel slices. None leaves them as they are, which must then be elementwise."""
+        """How dry runs arrange tensor-parallel slices for the update (:mod:`simdist.optimizers.tensor_slices`).
+
+        With None, each slice is updated separately, so the optimizer must be elementwise.
+        """
         return None
 
     def syncs_replicas(self, shape: tuple[int, ...], mesh: MeshShape) -> bool:
@@ -210,7 +220,7 @@ class Rule(Settings, ABC):
 
     @property
     def couples_stacks(self) -> bool:
-        """Whether an update depends on other stacks, such as by a global norm, and so needs :meth:`prepare_step`."""
+        """Whether an update depends on other stacks, e.g. through a global norm, so :meth:`prepare_step` must run."""
         return False
 
     async def prepare_step(self, inputs: Sequence[StepInputs], worker: Worker) -> list[Any]:
@@ -218,7 +228,7 @@ class Rule(Settings, ABC):
         return [one.state for one in inputs]
 
     async def prepare_with_closure(self, inputs: Sequence[StepInputs], closure: Closure, worker: Worker) -> list[Any]:
-        """Replace :meth:`prepare_step` in an optimizer that sets :attr:`needs_closure`."""
+        """Like :meth:`prepare_step`, with access to the loss. Called instead of it if :attr:`needs_closure` is set."""
         return await self.prepare_step(inputs, worker)
 
     @abstractmethod
@@ -235,9 +245,10 @@ class Rule(Settings, ABC):
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> Any:
-        """Optionally do :meth:`update` by overwriting its tensors, with the same bits; return the new state.
+        """Optionally perform :meth:`update` in place, with bitwise equal results, and return the new state.
 
-        It is called for large stacks that nothing else reads. Return None, before writing or awaiting, to decline.
+        This is called for large stacks, and may overwrite ``x``, ``grad`` and ``state``. To fall back to
+        :meth:`update`, return None before writing to a tensor or awaiting anything.
         """
         return None
 
@@ -248,13 +259,15 @@ class Rule(Settings, ABC):
     async def begin_in_place(
         self, stack: Stack, grads: Sequence[Tensor], state: Any, worker: Worker, keeps_state: bool, guess: Decide | None
     ) -> PendingStep:
-        """Do the part of :meth:`update` that communicates, without stacking the parameters or their gradients.
+        """Run the communicating part of :meth:`update`, and return a pending step that overwrites the parameters.
+
+        Neither the parameters nor their gradients are copied into a stack.
 
         Args:
-            grads: The gradient of each parameter, as a batch of equally many entries. They stay unchanged.
-            keeps_state: Whether ``state`` must stay unchanged too, until the result is applied.
-            guess: Takes a condition and its usual outcome, and returns the branch to take without waiting for the
-                device. If that was wrong, the caller corrects the result before applying it.
+            grads: One gradient per parameter, ``[entries, rows, ...]`` with equal ``entries``. They are not modified.
+            keeps_state: Whether ``state`` must also stay unchanged until the pending step is applied.
+            guess: Takes a condition tensor and its usual value, and returns the branch to take without synchronizing
+                with the device. After a wrong guess, the caller calls ``correct`` on the pending step.
         """
         raise TypeError(f"{self.name} has no in-place step")
 
@@ -305,7 +318,7 @@ class Rule(Settings, ABC):
     async def average_moments(
         self, stack: Stack, state: Any, moments: Mapping[str, MomentOrder], worker: Worker
     ) -> Any:
-        """Return ``state`` with ``moments``, a part of :meth:`describe_moments`, averaged over replicas."""
+        """Return ``state`` with ``moments``, a subset of :meth:`describe_moments`, averaged over replicas."""
         names = [name for name in moments if isinstance(getattr(state, name, None), Tensor)]
         means = await together(
             *(average_stacked_moment(self.orient(stack), getattr(state, n), n, moments[n], worker) for n in names)
@@ -314,7 +327,8 @@ class Rule(Settings, ABC):
 
     async def transform_moments(self, stack: Stack, state: Any, transform: MomentTransform) -> Any:
         """Return one worker's ``state`` with ``transform`` applied to each moment that has the parameters' shape."""
-        turned, new = self.orient(stack).turned, {}
+        turned = self.orient(stack).turned
+        new = {}
         for name, order in self.describe_moments().items():
             if isinstance(x := getattr(state, name, None), Tensor):
                 x = x.mT if turned else x
@@ -324,9 +338,10 @@ class Rule(Settings, ABC):
         return state._replace(**new) if new else state
 
     def bound_moments(self, state: Any) -> Any:
-        """Return ``state`` with its first moment limited to what its second moment allows, if the update divides them.
+        """Return ``state`` with the first moment clamped to the range that the second moment allows.
 
-        This must not change a state that training has produced, or the mean of such states.
+        Override this if the update divides one moment by the other, as Adam does. It must not change a state that
+        training has produced, or the mean of such states.
         """
         return state
 
@@ -339,15 +354,15 @@ class Rule(Settings, ABC):
     def describe_state(self) -> dict[str, StateLayout]:
         """Return how fields of the state are distributed over the workers (:mod:`simdist.program.state_layout`).
 
-        Listed fields are tensors with one entry per stacked parameter. An unlisted one counts as ``rows`` if each entry
-        has as many rows as the worker's shard, and as ``shared`` otherwise.
+        Each listed field is a tensor with one entry per stacked parameter. An unlisted field has the layout ``rows`` if
+        each entry has as many rows as the worker's shard, and ``shared`` otherwise.
         """
         return {}
 
     def convert_states(self, states: ParameterStates, old: Stack, new: Stack, seed: int) -> ParameterStates:
-        """Adapt the unsharded states of the parameters of ``new``, which come from stacks like ``old``.
+        """Adapt the unsharded optimizer states that were saved from a stack like ``old`` to the stack ``new``.
 
-        Both stacks are oriented (:meth:`orient`). The default returns ``states`` unchanged.
+        :meth:`orient` has been applied to both stacks. The default returns ``states`` unchanged.
         """
         return states
 

@@ -19,8 +19,8 @@ async def update_together(
 ) -> list[Any]:
     """Run the ``updates`` of ``assignments`` concurrently (see :func:`simdist.program.together`).
 
-    A stack that leaves out its padding takes other steps than a full one. Their messages between replicas then wait
-    for each other, so that they still share each latency.
+    A stack whose padding matrices are not sent issues a different sequence of collectives than a full stack. If there
+    is such a stack, the collectives over replicas are aligned across all stacks, so that their latencies still overlap.
     """
     if at_once is None and any(_leaves_out_padding(a, worker) for a in assignments):
         return await together_in_exchanges(*updates)

@@ -73,10 +73,12 @@ async def prepare_updates(
 def select_donation(
     donation: Donation | None, a: Assignment, grad: Tensor, reached: Mapping[str, Tensor]
 ) -> Donation | None:
-    """Return ``donation`` if the stack's gradient is large, and no parameter will have its update undone.
+    """Return ``donation``, the permission to update in place, or None if this stack must not use it.
+
+    An in-place update pays only for large CPU tensors, and cannot be undone for a parameter without a gradient.
 
     Args:
-        reached: whether each parameter received a gradient; empty if all always do.
+        reached: whether each parameter received a gradient in this step; empty if all parameters always do.
     """
     return donation if has_blocks(grad) and all(reached[name].all() for name in a.parameters if reached) else None
 
@@ -96,14 +98,16 @@ async def apply_update(
     """
     if stays_in_replica(a.rule, a.placement):
         worker = worker.within("shards")
-    new, new_state = x, None
+    new = x
+    new_state = None
     if a._slices is not None and a._slices.form == "owners":
         tensor = a.placement.make_tensor_axis(worker)
         await a._slices.exchange(tensor, x, "momentum")
         new, new_state = await a.rule.update(a.stack, x, grad, state, lr, worker)
         await a._slices.exchange(tensor, x, "update")
     elif donation is not None:
-        used, donation.used = donation.used, True  # set first, in case of an interrupt
+        # Mark the state as overwritten beforehand, in case the update is interrupted.
+        used, donation.used = donation.used, True
         new_state = await a.rule.update_in_place(a.stack, x, grad, state, lr, worker)
         donation.used = used or new_state is not None
     if new_state is None:

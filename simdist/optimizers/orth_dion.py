@@ -68,9 +68,9 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
     and whether the QR fixed its signs are unconfirmed. ``right_factor`` selects the paper's Vbar, and
     ``diagnostics.every`` records the update's spectral norm as ``nu``.
 
-    Bytes: As ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2`` scalars at
-    rank r, for each of the ``gram_passes``. ``simdist/optimizers/low_rank/right_factor.py`` covers the other right
-    factors.
+    Bytes: As for ``dion``, but F shards all-reduce a Gram matrix in place of the column norms: ``2 (F-1)/F r^2``
+    scalars at rank r, for each of the ``gram_passes``. ``simdist/optimizers/low_rank/right_factor.py`` covers the other
+    right factors.
 
     Deviations: The QR's signs are made positive, because training fails with the arbitrary signs of the authors' code
     (``right_factor: qr_raw``). U has one row per matrix column on every mesh, because the paper's models were trained
@@ -85,7 +85,7 @@ class OrthDion(RightFactorSettings, LowRankOptimizer):
             beta W U^T``.
         beta: error-feedback coefficient; see ``error_feedback``.
         form: ``momentum`` changes three defaults, to ``error_feedback: code``, ``beta: 0.5`` and ``scale: spectral``.
-            With that scale, it trains better than the ``paper``'s error feedback on small models (docs/findings.md).
+            At that scale, it trains small models better than the ``paper`` error feedback does (docs/findings.md).
     """
 
     name: Literal["orth_dion"] = "orth_dion"

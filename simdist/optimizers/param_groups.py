@@ -34,7 +34,7 @@ class ParameterInfo(Protocol):
 
 #: Maps a parameter name to its weight decay, or to None for the optimizer's default.
 WeightDecayFn: TypeAlias = Callable[[str], "float | None"]
-#: The allocator maps buffers of this size anyway.
+#: Stacks of at least this many bytes are allocated lazily with ``mmap``, which malloc uses at this size anyway.
 _MAPPED_STACK_BYTES = 32 * 2**20
 
 
@@ -52,7 +52,8 @@ class Assignment:
         by_rows: whether each parameter is a batch of matrices that are sharded by rows, so that its shard is ``[rows,
             *batch, columns]``.
         _placement: how tensor and expert parallelism divide each parameter.
-        _slices: the tensor-parallel slices, if the stack has another layout than they do.
+        _slices: the layout of the tensor-parallel slices from which the stack is assembled, or None if the optimizer
+            updates the parameters in their stored layout.
     """
 
     parameters: tuple[str, ...]
@@ -75,14 +76,14 @@ class Assignment:
         return worker.with_whole_matrices() if self.whole else worker
 
     def count_smallest_batch(self) -> int:
-        """Return :meth:`Rule.count_smallest_batch` in parameters, each of which may be several matrices or a slice."""
+        """Return :meth:`Rule.count_smallest_batch` as a number of parameters instead of stack entries."""
         return -(-self.rule.count_smallest_batch(self.stack) * len(self.parameters) // len(self.stack.names))
 
     def joined(self, local: Mapping[str, Tensor]) -> Tensor:
         """Stack this worker's parameter shards into ``[..., entries, rows, ...]``, padded with all-zero entries."""
         values = [local[name] for name in self.parameters]
         dim = -len(self.stack.shape) - 1
-        if self._slices is not None:  # only in plans, which need no values
+        if self._slices is not None:  # tensor parallelism occurs only in dry runs, which need no values
             return values[0].new_empty(self.stack.count, self.stack.rows, self.stack.shape[1] // self.stack._slices)
         if self.whole:
             stacked = torch.cat([x.flatten(-len(self.shape), -3) for x in values], dim)
@@ -95,7 +96,10 @@ class Assignment:
         return pad_batch(stacked, dim, self.stack.count)
 
     def map_stack(self, like: Tensor) -> Tensor | None:
-        """Return a lazily allocated :meth:`joined` of zeros, if many stacked workers make each shard ``like`` large."""
+        """Return lazily allocated zeros with the shape of :meth:`joined`, given one parameter's shard ``like``.
+
+        Returns None unless ``like`` is a CPU tensor of stacked workers and the stack is large.
+        """
         if self.whole or self.by_rows or like.ndim == len(self.shape) or not (like.is_cpu and type(like) is Tensor):
             return None
         if like.nbytes * len(self.parameters) < _MAPPED_STACK_BYTES:
@@ -212,9 +216,9 @@ def stacks(
 
 
 def stays_in_replica(rule: Rule, placement: Placement) -> bool:
-    """Return whether every replica repeats the owners' work, as under HSDP, even if a parameter has one shard.
+    """Return whether a tensor- or expert-parallel parameter has its owners within each replica, even with one shard.
 
-    Owners in other replicas would send their results over the slower links.
+    Every replica then repeats the owners' work, as under HSDP, so that no result crosses the slower links.
     """
     return placement != UNSPLIT and rule.tensor_form == "owners"
 
@@ -249,6 +253,7 @@ def check_parameter(rule: Rule, shape: tuple[int, ...], name: str, mesh: MeshSha
 def _assignment(
     rule: Rule, names: tuple[str, ...], shape: tuple[int, ...], decay: float, mesh: MeshShape, skips: bool, dim: int = 0
 ) -> Assignment:
+    """Stack the parameters ``names``, which all have the given ``shape`` and are sharded along ``dim``."""
     shape = move_to_front(shape, dim)
     rows = -(-shape[0] // mesh.shards)
     if dim and rule.by_matrix:
@@ -277,7 +282,7 @@ def _assignment(
 
 
 def _assign_slices(a: Assignment, shape: tuple[int, ...], mesh: MeshShape, dim: int) -> Assignment:
-    """Replace the stack of tensor-parallel slices in ``a`` by one of whole matrices, from parameters of ``shape``."""
+    """Replace the stack of tensor-parallel slices in ``a`` by a stack of the unsliced matrices of ``shape``."""
     form = a.rule.tensor_form
     assert form is not None
     size = a.placement.tensor

@@ -1,8 +1,8 @@
 """Collectives between replicas that leave out the all-zero matrices with which a stack is padded.
 
-A stack is padded so that its owners hold equally many matrices. With many owners, the padding can exceed the real
-matrices several times over, which is cheap within a replica but not on the links between replicas. With
-``mesh.send_padding``, these functions send it all the same.
+A stack is padded so that every owner (a worker that processes whole matrices) holds equally many. With many owners, the
+padding can be several times larger than the real matrices. Sending it is cheap within a replica, but not on the links
+between replicas. With ``mesh.send_padding``, these functions send the padding too.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def count_sent_matrices(stack: Stack, worker: Worker) -> int:
 async def average_matrices(
     stack: Stack, x: Tensor, worker: Worker, part: str, wire: Wire | None = None, dim: int = -3
 ) -> Tensor:
-    """Return the mean over replicas of ``x``, whose dimension ``dim`` has an entry for each of the stack's."""
+    """Return the mean over replicas of ``x``, whose dimension ``dim`` indexes the entries of the stack."""
     sent = x.narrow(dim, 0, count_sent_matrices(stack, worker))
     return pad_batch(await worker.mesh.replicas.mean(sent, part=part, wire=wire), dim, stack.count)
 
@@ -34,7 +34,7 @@ async def average_matrices(
 async def average_products(
     stack: Stack, multiply: Callable[..., Tensor], operands: tuple[Tensor, ...], worker: Worker, part: str
 ) -> Tensor:
-    """Return :func:`average_matrices` of ``multiply(*operands)``, which a stacked engine computes in parts."""
+    """Return :func:`average_matrices` of ``multiply(*operands)``, computed lazily to save memory on stacked workers."""
     count = count_sent_matrices(stack, worker)
     products = worker.ops.lazily(lambda *own: multiply(*own).narrow(-3, 0, count), *operands)
     return pad_batch(await worker.mesh.replicas.mean(products, part=part), -3, stack.count)
@@ -45,7 +45,7 @@ async def gather_from_replicas(
 ) -> Tensor:
     """All-gather the matrices ``[..., matrices, rows, cols]`` that the replicas own, sending only the first ``count``.
 
-    An all-gather takes equal parts, so the owners broadcast theirs instead if some have fewer than others.
+    An all-gather needs equal sizes, so if some replicas own fewer of these matrices, each owner broadcasts instead.
     """
     replicas = worker.mesh.replicas
     each = owned.shape[-3]

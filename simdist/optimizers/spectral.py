@@ -46,7 +46,7 @@ def _accept_sgd(value: Any, validate_adamw: ValidatorFunctionWrapHandler) -> Any
     return validate_adamw(value)
 
 
-#: AdamW, whose keys the reference lists, or SGD.
+#: The type of the ``auxiliary`` setting: AdamW or SGD. It is declared as AdamW so that the reference lists its keys.
 AuxiliarySetting: TypeAlias = Annotated[Coerced[SerializeAsAny[AdamW]], WrapValidator(_accept_sgd)]
 
 
@@ -58,7 +58,7 @@ class SpectralOptimizer(Rule, ABC):
             ``spectral_clipped`` is sqrt(max(1, m/n)), ``rms`` is 0.2 sqrt(max(m, n)), ``dmin_dmax`` is sqrt(min(m, n) /
             max(m, n)), ``rank_comp`` is sqrt(min(m, n) / rank).
         auxiliary: AdamW for embeddings, head and vectors, with its own learning rate. ``{name: sgd, ...}`` selects SGD
-            instead, so that an outer optimizer can keep Nesterov momentum for them.
+            instead, so that an outer optimizer can keep Nesterov momentum for these parameters.
     """
 
     scale: Scale

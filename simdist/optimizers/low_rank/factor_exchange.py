@@ -4,17 +4,18 @@ In the notation of :mod:`simdist.optimizers.low_rank.power_iteration`, replica i
 
 - An error in P only tilts the subspace. Every replica orthonormalizes the same decoded P, and whatever U misses stays
   in the residual.
-- An error in W would be lost. Replica i therefore subtracts what it delivered, ``R_i <- keep M_i - clear S_i U^T``,
-  where the S_i average to the decoded W. With ``keep = 1``, the mean residual then equals the sum of all gradients
-  less ``clear`` times the sum of all decoded ``W U^T``, for any codec.
+- An error in W would be lost. Replica i therefore subtracts its own decoded contribution S_i,
+  ``R_i <- keep M_i - clear S_i U^T``, where the S_i average to the decoded W. With ``keep = 1``, the mean residual then
+  equals the sum of all gradients minus ``clear`` times the sum of all decoded ``W U^T``, for any codec.
 
-A second residual for W would count the error twice, and in the basis of an earlier step. Subtracting the decoded mean,
-as happens under ``wire.factors``, keeps the same mean residual. But the replicas' residuals then drift apart, so that
-each W_i, and with it the codec's error, grows throughout training.
+A separate residual for W would count the error twice, and in the basis of an earlier step. Subtracting the decoded mean
+of W, as happens under ``wire.factors``, gives the same mean residual. But the replicas' residuals then drift apart, so
+that each W_i, and with it the codec's error, grows throughout training.
 
-Each m x n matrix has two messages for :func:`simdist.exchange.encoded_mean.average_encoded`: ``n r`` elements of P from
-the shard that owns it, or ``ceil(n r / F)`` from each of F shards if they do not own equally many, and
-``ceil(m / F) r`` of W from each shard. A stack shares its collectives.
+With F shards, each m x n matrix produces two messages for :func:`simdist.exchange.encoded_mean.average_encoded`. The
+shard that owns the matrix sends the ``n r`` elements of P; if the shards do not own equally many matrices, each shard
+sends ``ceil(n r / F)`` of them. Each shard also sends its ``ceil(m / F) r`` elements of W. All matrices of a stack
+share the same collectives.
 """
 
 from __future__ import annotations
@@ -42,11 +43,12 @@ class FactorExchangeSettings(Settings):
     """How replicas exchange the two factors of a low-rank optimizer.
 
     Attributes:
-        factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of a matrix is a message,
-            column after column, and every replica orthonormalizes the decoded mean itself. Null uses ``wire.factors``,
-            which always applies between shards.
-        factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later.
-            This needs no further state. Either way, each replica subtracts its own factor, whatever ``cleared`` is.
+        factor_codec: codec for the factors between replicas, such as ``int4``. Each factor of each matrix is encoded as
+            one message in column-major order, and every replica orthonormalizes the decoded mean itself. Null uses
+            ``wire.factors``, which always applies between shards.
+        factor_feedback: whether the error of ``factor_codec`` stays in the optimizer's residual, to be sent later. This
+            needs no additional state. With a ``factor_codec``, each replica subtracts its own W from its residual,
+            regardless of this setting and of ``cleared``.
     """
 
     factor_codec: CodecName | None = None
@@ -61,7 +63,7 @@ class FactorExchangeSettings(Settings):
         return self
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        # Scripts pickle their optimizers, and earlier releases lacked these settings.
+        # An optimizer that was pickled by an earlier release lacks these settings.
         defaults = {key: type(self).model_fields[key].default for key in self.saved_if_changed}
         super().__setstate__({**state, "__dict__": defaults | state["__dict__"]})
 
@@ -79,18 +81,19 @@ class FactorExchangeSettings(Settings):
 
         Args:
             part: ``P`` for the factor that is orthonormalized to U, or ``W`` for ``M U``.
-            factor: this replica's value, ``[..., matrices, rows, rank]``. Shards divide the rows of W. They divide the
-                matrices of P if their number allows it, and otherwise its rows too.
+            factor: this replica's value, ``[..., matrices, rows, rank]``. W is sharded by rows. P is sharded by
+                matrices if their number is a multiple of the number of shards, and otherwise by rows.
 
         Returns:
-            The mean, bitwise equal on all replicas, and this replica's factor as it entered the mean. What the latter
-            lacks of W stays in the residual.
+            The mean, bitwise equal on all replicas, and this replica's contribution to it after any lossy encoding. For
+            W, the difference between ``factor`` and that contribution stays in the residual.
         """
         if self.factor_codec is None:
             return await channel.axis.mean(factor), factor
         codec = get_cached_codec(self.factor_codec)
         count = factor.shape[-3]
-        # Only ``mesh.send_padding`` passes dummies. Shards that divide the matrices must then send equally many.
+        # Padding matrices arrive only with ``mesh.send_padding``. Skip them, unless the shards divide the matrices,
+        # because all shards must then send equally many.
         filled = len(stack.names) if count == stack.count else count
         # Matrices and columns differ so much in magnitude that a shared scale would round the small ones to zero.
         mean, sent = await average_each(codec, factor.mT.narrow(-3, 0, filled).flatten(-2), channel)
@@ -99,10 +102,10 @@ class FactorExchangeSettings(Settings):
 
 @dataclass(frozen=True)
 class FactorExchange:
-    """The calls of :meth:`FactorExchangeSettings.exchange_factor` in one step of a stack.
+    """The averaging of one stack's factors over replicas in one step, by ``settings.exchange_factor``.
 
     Attributes:
-        rank: the rank in use, or one for each matrix.
+        rank: the current rank of the factors, or a tensor with one rank per matrix.
     """
 
     settings: FactorExchangeSettings
@@ -113,11 +116,11 @@ class FactorExchange:
 
     @property
     def needs_columns(self) -> bool:
-        """Whether parts of a factor must consist of whole rows, as an override may expect, instead of any elements."""
+        """Whether a slice of a factor must keep its columns, as an override may expect, instead of being flattened."""
         return self.settings.has_own_exchange
 
     async def send(self, part: str, factor: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the result of ``exchange_factor``, in which a lossy codec may have filled the padding."""
+        """Call ``exchange_factor`` and return its result. A lossy codec may have made the padding nonzero."""
         label = self.worker.mesh.workers.label
         named = self.worker.labelled(label.purpose, f"{label.tensor}:{part}", "factors", method=label.method)
         channel = MeanChannel(named.mesh.replicas, named, f"{label.purpose}/{self.stack.names[0]}:{part}", self.step)
@@ -139,19 +142,19 @@ class FactorExchange:
 
 
 def _join_messages(messages: Tensor, like: Tensor) -> Tensor:
-    """Return flat messages of columns as a factor, with zeros for the matrices that were not sent."""
+    """Reshape messages ``[..., sent, rank * rows]`` to the shape of ``like``, with zeros for unsent matrices."""
     count, rows, rank = like.shape[-3:]
     return pad_batch(messages.unflatten(-1, (rank, rows)).mT, -3, count)
 
 
 @lru_cache(maxsize=256)
 def _mark_real_matrices(keys: tuple[str | None, ...], device: torch.device) -> Tensor:
-    """Return whether each entry of a stack is a matrix. The cache saves a copy to the GPU in every step."""
+    """Return a mask ``[entries]`` that is False for a stack's padding. Cached to avoid a copy to the GPU every step."""
     return torch.tensor([key is not None for key in keys], device=device)
 
 
 def _mark_real_elements(stack: Stack, worker: Worker, rank: int | Tensor, part: str, factor: Tensor) -> Tensor:
-    """Return a mask without dummy matrices, padding rows and unused columns, which a lossy codec may have filled."""
+    """Return a mask that is False for the padding matrices, padding rows and unused columns of ``factor``."""
     shards = worker.mesh.shards
     real = _mark_real_matrices(stack.keys, factor.device)
     real = worker.dealt(real.reshape(*(1,) * (factor.ndim - 3), -1, 1, 1), -3)

@@ -3,11 +3,12 @@
 All three methods give the same columns up to sign, and the signs cancel in the update because the other factor's
 columns flip with them. They differ in GPU speed, rounding error and recorded compute cost.
 
-Replicas that exchange factors send each real matrix's P once, even if the owners do not divide the matrices evenly:
+Each matrix has an *owner*, the worker that orthonormalizes its P. Replicas that exchange factors send each P once and
+send no padding matrices, even if the number of matrices is not a multiple of the number of owners. In that case:
 
-- Shards then each average a slice of every P, and an all-to-all among them brings the slices to the owners.
-- Unsharded replicas all-reduce the matrices that are left over, and each orthonormalizes these. With ``mesh.one_hop``,
-  two replicas treat all matrices in this way, which saves the wait for U.
+- With sharding, each shard averages one slice of every P, and an all-to-all over shards moves the slices to the owners.
+- Without sharding, the replicas all-reduce the leftover matrices, and every replica orthonormalizes all of those. With
+  ``mesh.one_hop``, two replicas treat all matrices in this way, which saves the all-gather of U.
 """
 
 from __future__ import annotations
@@ -54,7 +55,8 @@ def make_left_factor(p: Tensor, name: LeftFactorName, seed: int, step: int, warm
     q, ok = sketched_qr(p, sketch)
     if name == "cqr" and step >= warmup:
         direct, direct_ok = cholesky_q(p)
-        q, ok = torch.where(direct_ok, direct, q), direct_ok | ok
+        q = torch.where(direct_ok, direct, q)
+        ok = direct_ok | ok
     # Only owners see P, so workers can branch differently. That is safe: no value or message depends on the branch.
     return q if decide(ok.all(), planned=True) else torch.where(ok, q, orthonormalize(p))
 
@@ -85,11 +87,13 @@ async def compute_left_factor(
     warmup: int,
     exchange: FactorExchange | None = None,
 ) -> Tensor:
-    """Return the left factor ``orth(M^T basis)`` of every matrix; ``m`` holds this worker's rows of momentum M.
+    """Return the left factor ``U = orth(M^T V)`` of every matrix, ``[..., matrices, n, r]``; V is ``state.basis``.
 
     Args:
-        compressed: whether each replica has its own M, so that P must be averaged over them.
-        exchange: averages P over replicas in a codec. They then repeat the QR, because an encoded U is not orthonormal.
+        m: this worker's rows of M, the gradient plus the residual, ``[..., matrices, rows, n]``.
+        compressed: whether each replica has its own M, so that P must be averaged over replicas.
+        exchange: averages P over replicas with a codec. Every replica then computes the QR itself, because U would not
+            be orthonormal after lossy encoding.
     """
     step = int(state.step)
 
@@ -117,7 +121,7 @@ async def compute_left_factor(
 
 
 def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
-    """Return ``worker`` for work on ``owned`` matrices of the stack, which the other owners do for theirs."""
+    """Return ``worker`` with a scope that records how many owners work in parallel, each on ``owned`` matrices."""
     if (scope := worker.scope) is None:
         return worker
     owners = stack.count // owned * len(scope.parameters) // len(stack.names)
@@ -125,7 +129,7 @@ def _divide_scope(worker: Worker, stack: Stack, owned: int) -> Worker:
 
 
 class _PartialProduct(NamedTuple):
-    """This worker's term of P, ``[..., matrices, n, r]``, for a stack with ``filled`` matrices before its padding."""
+    """This worker's summand of ``P = M^T V``, ``[..., matrices, n, r]``. Matrices after ``filled`` are padding."""
 
     worker: Worker
     filled: int
@@ -136,7 +140,7 @@ class _PartialProduct(NamedTuple):
         return _partial_p(self.filled, self.m, self.basis)
 
     def defer(self, arrange: Callable[[Tensor], Tensor] = lambda p: p) -> Any:
-        """Return ``arrange(self.compute())`` as the input of one collective."""
+        """Return ``arrange(self.compute())`` as a lazily computed value that can be passed to one collective."""
         filled = self.filled
         return self.worker.ops.lazily(lambda m, basis: arrange(_partial_p(filled, m, basis)), self.m, self.basis)
 
@@ -176,7 +180,10 @@ async def _reduce_to_shards(
 async def _average_among_replicas(
     term: _PartialProduct, count: int, orthonormalize_owned: Callable[[Tensor], Awaitable[Tensor]]
 ) -> Tensor:
-    """Return U for the first ``count`` matrices of unsharded replicas, which divide as many as they can."""
+    """Return U for the first ``count`` matrices on a mesh without sharding, where the replicas are the owners.
+
+    As many matrices as possible are divided evenly among the replicas. Every replica orthonormalizes the rest.
+    """
     replicas = term.worker.mesh.replicas
     divided = 0 if replicas.one_hop else count - count % replicas.size
     rest = (count - divided, term.m.shape[-1], term.basis.shape[-1])
@@ -191,7 +198,7 @@ async def _average_among_replicas(
         if replicas.one_hop:
             mean: Tensor = await replicas.mean(term.defer(lambda p: p.narrow(-3, 0, count)), part="P")
             return mean
-        # The two halves of an all-reduce can each travel with a message of the divided matrices.
+        # Split the all-reduce into a reduce-scatter and an all-gather, which run concurrently with those of divide().
         size = math.prod(rest)
         terms = term.defer(lambda p: pad(p[..., divided:count, :, :].flatten(-3), (0, -size % replicas.size)))
         slices = await replicas.reduce_scatter(terms, dim=-1, mean=True, part="P")
@@ -200,7 +207,7 @@ async def _average_among_replicas(
 
     async def repeat() -> Tensor:
         u = await orthonormalize_owned(await average_rest())
-        return u.contiguous()  # like a gathered U, so that products with it round alike
+        return u.contiguous()  # the layout of an all-gathered U, so that later matmuls round identically
 
     if divided in (0, count):
         return await (divide() if divided else repeat())
@@ -208,7 +215,7 @@ async def _average_among_replicas(
 
 
 def _partial_p(filled: int, m: Tensor, basis: Tensor) -> Tensor:
-    """Return this shard's term of ``momentum^T @ basis``; the caller sums it over shards."""
+    """Return this shard's summand of ``M^T V``; the caller sums it over shards."""
     if 2 * filled > m.shape[-3]:  # multiplying a few zeros is faster than copying the others into a padded result
         return m.mT @ basis
     return skip_padding(lambda m, basis: m.mT @ basis, filled, [m], basis)

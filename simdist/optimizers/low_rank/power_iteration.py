@@ -14,11 +14,11 @@ error-feedback residual R and the warm-start basis V. ``keep`` and ``clear`` are
     8. V <- Vbar
 
 The iteration runs on M^T, so that the dimension that FSDP shards (dim 0) is the contracted one. Using this orientation
-on every mesh lets all meshes match one reference implementation. Public unsharded code orthonormalizes other sides,
-which ``left_side`` selects. For the row side the step runs on the transposed matrices, and P has m rows instead of n.
+on every mesh lets all meshes match one reference implementation. Published unsharded implementations may orthonormalize
+the other side, which ``left_side`` selects. The step then runs on the transposed matrices, and P has m rows.
 
-The matrices of a stack are divided among owners: the shards, or the replicas if there is no sharding. Bytes sent per
-worker and matrix, with F shards, N replicas, b bytes per factor element and ring(k) = (k-1)/k:
+The owners are the shards, or the replicas if there is no sharding. The bytes sent per worker and matrix, with F shards,
+N replicas, b bytes per factor element and ring(k) = (k-1)/k, are:
 
 - Shards: reduce-scatter P and all-gather U, ``2 ring(F) n r b``, plus the right factor's communication.
 - Replicas that exchange factors: average the owned P and the local W, ``2 ring(N) (n/F + m/F) r b``, instead of the
@@ -27,9 +27,10 @@ worker and matrix, with F shards, N replicas, b bytes per factor element and rin
 - Unsharded replicas that exchange gradients: each replica takes its share of P locally, and U is all-gathered,
   ``ring(N) n r b``. Replace n with the length of U's side; for Dion that is max(m, n).
 
-Replicas that exchange factors each keep their own residual. The mean residual is exact, but deviations from it never
-decay unless ``average_buffers_every`` or ``cleared`` is set. The right factor ``exact_svd`` works directly on M: it has
-no P, and its replicas exchange gradients. :mod:`~simdist.optimizers.low_rank.factor_exchange` encodes the factors.
+Replicas that exchange factors each keep their own residual. The mean of the residuals is exact, but their deviations
+from it never decay unless ``average_buffers_every`` or ``cleared`` is set. The right factor ``exact_svd`` works
+directly on M: it has no P, and its replicas exchange gradients. See :mod:`~simdist.optimizers.low_rank.factor_exchange`
+for factors that are sent with a codec.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ from simdist.settings import NonNegativeInt, PositiveFraction, PositiveInt, is_b
 LeftSide = Literal["columns", "rows", "longer", "shorter"]
 #: Overrides of these methods may read the tensors that an in-place step overwrites.
 _STEP_HOOKS = ("update", "feed_back", "adapt", "noted", "update_size", "get_rank", "exchange_factor")
-#: A stack whose factors cross between replicas may be updated in so many batches, even if that leaves owners idle.
+#: If replicas exchange factors, a stack's update may be split into this many batches, even if some owners are idle.
 _MIN_BATCHES = 4
 
 
@@ -124,9 +125,9 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
             on every mesh.
         state_dtype: ``bfloat16`` stores the residual and basis in bfloat16. Matmuls with them still run in the run's
             dtype, but are timed as bfloat16, as in microsoft/dion.
-        average_buffers_every: if replicas exchange factors, average their residuals every this many steps (a full-size
-            all-reduce, ledger part ``buffer``). 0 means never, as published.
-        cleared: the W U^T that replicas subtract from their residuals when they exchange factors. ``average`` uses the
+        average_buffers_every: if replicas exchange factors, the number of steps between averages of their residuals (a
+            full-size all-reduce, logged as part ``buffer`` in the ledger). 0 means never, as published.
+        cleared: which W U^T replicas subtract from their residuals when they exchange factors. ``average`` uses the
             averaged W, as published, and lets the residuals drift apart. ``own`` uses each replica's W, which gives the
             same mean with bounded drift.
     """
@@ -156,7 +157,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @property
     def averages_exactly(self) -> bool:
-        return not self.encodes_factors  # exact factors are linear in the gradient
+        return not self.encodes_factors  # unencoded factors are linear in the gradient, so averaging them is exact
 
     @property
     def step_pattern(self) -> StepPattern:
@@ -164,7 +165,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
     @property
     def tensor_form(self) -> TensorForm | None:
-        # The plan of a tensor-parallel step has only the base class's requests.
+        # The simulated tensor-parallel step issues only the base class's requests, so a subclass must not change them.
         if self.adapts_costs or self.has_own_exchange or not (is_built_in(self) or _takes_plain_steps(self)):
             return None
         return tensor_parallel.select_form(self.plan().right)
@@ -313,7 +314,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def update_in_place(
         self, stack: Stack, x: Tensor, grad: Tensor, state: Any, lr: float, worker: Worker
     ) -> Any:
-        # Diagnostics read M after the step, and replicas share an averaged residual.
+        # Diagnostics read M after the step, and an averaged residual is one tensor that all replicas share.
         if self._has_step_hooks() or worker.measures or self.average_buffers_every or self._needs_transpose(stack):
             return None
         if not all(t.dtype == x.dtype and t.is_contiguous() for t in (x, grad, state.buffer)):
@@ -353,7 +354,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
         return FactorContext(self.plan().right, layout, guess)
 
     def _select_cleared(self, accumulated: Tensor, u: Tensor, w: Tensor, sent: Tensor | None) -> Tensor:
-        """Return the W whose product with U leaves the residual."""
+        """Return the W for step 7: the one sent through a codec, the replicas' mean, or this replica's own ``M U``."""
         if sent is not None:
             return sent
         return w if self.cleared == "average" else multiply_blockwise(accumulated, u)
@@ -407,6 +408,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     def _descend_along(
         self, stack: Stack, lr: float, in_place: bool, x: Tensor, v: Tensor, u: Tensor, size: float | Tensor
     ) -> Tensor:
+        """Return ``(1 - lr wd) x - size v u^T`` (step 6), overwriting ``x`` if ``in_place``."""
         if in_place:
             return torch.sub(self.decayed(stack, x, lr), (v @ u.mT).mul_(size), out=x)
         return self.decayed(stack, x, lr) - size * (v @ u.mT)
@@ -437,7 +439,11 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
     async def _factors(
         self, stack: Stack, accumulated: Tensor, state: Any, worker: Worker, guess: Decide | None = None
     ) -> tuple[Tensor, Tensor, Tensor | None, FactorResult]:
-        """Run one power iteration on the momentum M; return U, ``M U``, its part sent in a codec, and Vbar."""
+        """Run steps 2 to 5 on M (``accumulated``, ``[..., matrices, rows, n]``).
+
+        Returns U, ``[..., matrices, n, r]``; ``W = M U``, ``[..., matrices, rows, r]``; the W that this replica
+        subtracts from its residual if factors are encoded, or else None; and the result that holds Vbar.
+        """
         low_rank = state.basis.shape[-1]
         compressed = self.syncs_replicas(stack.shape, stack.mesh)
         setting = self._make_factor_context(stack, worker, guess)
@@ -474,7 +480,7 @@ class LowRankOptimizer(FactorExchangeSettings, SpectralOptimizer):
 
 @lru_cache(maxsize=256)
 def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
-    """Return whether trial updates give the same results and requests as with the hooks of the base class."""
+    """Return whether a subclass's hooks leave the results and requests of a small trial update unchanged."""
 
     def compare(trial: Trial) -> bool:
         plain = trial.rule.model_copy()
@@ -488,6 +494,7 @@ def _takes_plain_steps(rule: LowRankOptimizer) -> bool:
 
 
 def _project(filled: int, accumulated: Tensor, u: Tensor) -> Tensor:
+    """Return ``W = M U``, ``[..., matrices, rows, r]``, skipping the padding after the first ``filled`` matrices."""
     return skip_padding(multiply_blockwise, filled, [accumulated], u)
 
 

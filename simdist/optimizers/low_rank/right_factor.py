@@ -41,8 +41,9 @@ class FactorResult(NamedTuple):
     """The result of computing a right factor.
 
     Attributes:
-        update: right factor of this step's update; columns dropped as dependent or as rounding noise are zero.
-        basis: warm-start basis for the next step's power iteration.
+        update: right factor Vbar of this step's update, ``[..., matrices, rows, rank]``. Columns that were dropped as
+            dependent or as rounding noise are zero.
+        basis: warm-start basis for the next step's power iteration, shaped like ``update``.
         squares: squared column norms of the unsharded factor before normalization, ``[..., matrices, 1, rank]``, if
             available without extra communication.
         keep: ``[..., matrices, 1 or rows, rank]``, False for dropped columns; None if only all-zero columns are
@@ -103,7 +104,8 @@ class RightFactorSettings(Settings):
     def _reject_unused_settings(self) -> RightFactorSettings:
         reads = RIGHT_FACTORS[self.right_factor].reads
         for name in ("orthonormalization", "gram_passes", "tau", "block", "signs"):
-            got, default = getattr(self, name), RightFactorSettings.model_fields[name].default
+            got = getattr(self, name)
+            default = RightFactorSettings.model_fields[name].default
             if name not in reads and got != default:
                 readers = [other for other, factor in RIGHT_FACTORS.items() if name in factor.reads]
                 raise ValueError(
@@ -129,7 +131,8 @@ class FactorContext:
     """Inputs of a right-factor algorithm other than tensors: the user's settings and the matrices' sharding.
 
     Attributes:
-        guess: replaces :func:`decide` where a wrong outcome raises no error, and is wrong on all shards alike.
+        guess: a substitute for :func:`decide` that avoids a device synchronization. It is used only for branches where
+            a wrong guess raises no error and all shards guess the same.
     """
 
     choice: RightFactorSettings
@@ -195,7 +198,8 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
         update, keep = await all_to_all_qr(w, make, context.place)
         return FactorResult(update, torch.where(keep, update, v), keep=keep)
     passes = context.choice.gram_passes
-    # An SVD, which these other settings need, rejects the NaNs of a failed factorization.
+    # Guess only for qr_pos with a fixed number of passes. The other settings run an SVD, which raises an error on the
+    # NaNs that a wrong guess can produce.
     guess = context.guess if core is None and passes != "auto" else None
     result = await gram_qr(w, passes, context.place, decide=guess or decide)
     update = make(PositiveQR(result.q, result.upper, result.keep)).to(w.dtype)
@@ -209,7 +213,8 @@ async def _from_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 
 
 def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]:
-    choice, layout = context.choice, context.place
+    choice = context.choice
+    layout = context.place
     owned = choice.orthonormalization == "all_to_all"
     matrices = layout.matrices / layout.shards.size if owned else layout.matrices
     # polar and interp add an SVD of an r x r or 2r x r matrix and a matmul with Q.
@@ -225,7 +230,8 @@ def _from_qr_cost(rows: int, r: int, context: FactorContext) -> tuple[Cost, ...]
 
 async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Scale each column of ``w`` by 1 / (its norm + 1e-8), as in Dion. The columns are not orthogonalized."""
-    shards, local = context.place.shards, to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
+    shards = context.place.shards
+    local = to_statistic_dtype(w.double().square().sum(dim=-2, keepdim=True), like=w)
     squares = await shards.sum(local, part="norms", wire="statistics")
     finite = torch.isfinite(squares).all(dim=-1, keepdim=True)
     # A sum that underflowed or saturated in the wire dtype would blow up its column, so extrapolate from this shard.
@@ -238,7 +244,8 @@ async def _colnorm(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult
 
 async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """Compute a separate QR for each block of consecutive columns; a narrower last block is sent zero-padded."""
-    choice, low_rank = context.choice, w.shape[-1]
+    choice = context.choice
+    low_rank = w.shape[-1]
     assert choice.block is not None
     k = min(choice.block, low_rank)
 
@@ -254,14 +261,15 @@ async def _block_qr(w: Tensor, v: Tensor, context: FactorContext) -> FactorResul
     if choice.signs == "raw":
         return await _householder(w, v, context, blocks, joined)
     result = await gram_qr(blocks(w), choice.gram_passes, context.place, blocks=True)
-    update, keep = joined(result.q).to(w.dtype), joined(result.keep)
+    update = joined(result.q).to(w.dtype)
+    keep = joined(result.keep)
     return FactorResult(update, torch.where(keep, update, v), joined(result.squares), keep)
 
 
 async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
     """All-gather ``w`` and compute its Householder QR without correcting the column signs.
 
-    About half of the columns then point uphill. This exists only to reproduce that published failure.
+    About half of the columns are then ascent directions. This exists only to reproduce that published failure.
     """
     return await _householder(w, v, context, lambda x: x, lambda x: x)
 
@@ -269,6 +277,7 @@ async def _qr_raw(w: Tensor, v: Tensor, context: FactorContext) -> FactorResult:
 async def _householder(
     w: Tensor, v: Tensor, context: FactorContext, split: Callable[[Tensor], Tensor], join: Callable[[Tensor], Tensor]
 ) -> FactorResult:
+    """All-gather ``w`` and compute a Householder QR of each column block; ``join`` undoes the ``split``."""
     layout = context.place
     whole = await layout.shards.all_gather(w, dim=-2, part="W")
     q = join(reduced_q(split(whole[..., : layout.m, :])))

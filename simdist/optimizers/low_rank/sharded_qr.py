@@ -34,15 +34,15 @@ GramPasses = Literal[1, 2, "auto"]
 
 #: ``gram_passes="auto"`` runs a second pass if ``|Vbar^T Vbar - I|`` could exceed this after the first.
 ORTHOGONALITY_TOLERANCE = 1e-5
-#: The smallest sine between a column and the earlier ones for which a GPU solves in float32.
+#: A GPU solves in float32 only if the sine of every column's angle to the span of the earlier columns is at least this.
 _MIN_FLOAT32_SINE = 0.03
 
 
 class StackLayout(NamedTuple):
     """Layout of a batch of row-sharded matrices: their unsharded shape m x n, their number, and the worker handle.
 
-    ``sent`` is the number of leading matrices that replicas exchange, and ``filled`` the number that precede the
-    all-zero padding. None stands for all.
+    ``sent`` is the number of matrices, counted from the start of the batch, that replicas exchange. ``filled`` is the
+    number of matrices before the all-zero padding. For both, None means all matrices.
     """
 
     m: int
@@ -62,7 +62,7 @@ class StackLayout(NamedTuple):
 
 
 class ShardedQR(NamedTuple):
-    """A QR with positive diag(R) and row-sharded ``q``, plus the squared column norms of the input matrix."""
+    """The fields of :class:`PositiveQR` with a row-sharded ``q``, plus W's squared column norms, ``[..., 1, r]``."""
 
     q: Tensor
     upper: Tensor
@@ -76,9 +76,10 @@ def to_statistic_dtype(x: Tensor, like: Tensor) -> Tensor:
 
 
 def select_product_dtype(w: Tensor) -> torch.dtype:
-    """Return the dtype of products with all rows of a well-conditioned ``w``. The r x r factors are in float64.
+    """Return the dtype for the large matmuls and solves with a well-conditioned ``w``; r x r factors stay in float64.
 
-    Consumer GPUs run float64 at 1/64 of their rate, and the Gram matrix is rounded to float32 for its reduction anyway.
+    GPUs use float32 unless ``w`` is float64. Consumer GPUs run float64 at 1/64 of their float32 rate, and the Gram
+    matrix is rounded to float32 for its all-reduce anyway.
     """
     return torch.float64 if w.is_cpu or w.is_meta else torch.promote_types(w.dtype, torch.float32)
 
@@ -88,7 +89,7 @@ async def gram_qr(
 ) -> ShardedQR:
     """Return the QR of row-sharded matrices W (``w``, ``[..., rows, rank]``) by Cholesky QR.
 
-    With ``passes="auto"``, the first Gram matrices of the whole batch, which all workers share, select one of:
+    With ``passes="auto"``, the all-reduced Gram matrices of the first pass select one of these for the whole batch:
 
     - one pass, if that meets :data:`ORTHOGONALITY_TOLERANCE`;
     - a second pass (traffic labeled ``gram again``) otherwise;
@@ -147,7 +148,8 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
     """Zero the columns of a QR that ``keep`` excludes, and those that are only noise from a 16-bit ``dtype``."""
     q, upper, keep = qr
     if dtype.itemsize < torch.float32.itemsize:
-        kept, start = upper * keep, -3 if blocks else -2
+        kept = upper * keep
+        start = -3 if blocks else -2
         lengths = kept.diagonal(dim1=-2, dim2=-1).flatten(start + 1)
         norm = kept.flatten(start).norm(dim=-1, keepdim=True)
         keep = keep & ~find_storage_noise(lengths, norm, layout.m, layout.n, dtype).reshape(keep.shape)
@@ -155,6 +157,7 @@ def _drop_noise(qr: PositiveQR, dtype: torch.dtype, layout: StackLayout, blocks:
 
 
 async def _reduce_gram(q: Tensor, w: Tensor, layout: StackLayout, part: str) -> Tensor:
+    """Return the Gram matrix ``q^T q`` of a row-sharded ``q``, ``[..., r, r]``, all-reduced over shards."""
     gram: Tensor = await layout.shards.sum(to_statistic_dtype(q.mT @ q, like=w), part=part, wire="statistics")
     return gram
 
@@ -174,7 +177,8 @@ async def all_to_all_qr(w: Tensor, make: Callable[[PositiveQR], Tensor], layout:
     ``make`` maps a QR to the factor to send back. Returns this worker's rows of that factor, and a mask that is False
     in dropped columns. Without sharding, every replica factorizes all matrices.
     """
-    shards, low_rank = layout.shards, w.shape[-1]
+    shards = layout.shards
+    low_rank = w.shape[-1]
     whole = await shards.all_to_all(w, split_dim=-3, concat_dim=-2, part="W")
     qr = _drop_noise(positive_qr(whole[..., : layout.m, :], layout.noise_floor(w)), w.dtype, layout)
     # No entry of a factor exceeds sqrt(r), so a larger sentinel value marks dropped columns without an extra message.

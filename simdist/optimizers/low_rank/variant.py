@@ -21,7 +21,7 @@ class LowRankVariant(NamedTuple):
     clear: float
 
     def compute_residual(self, gathered: Tensor, captured: Tensor) -> Tensor:
-        """Return ``keep * gathered - clear * captured``."""
+        """Return the new residual, given M (``gathered``) and its low-rank approximation ``W U^T`` (``captured``)."""
         cleared = self.clear * captured
         if self.keep == 1:
             return gathered - cleared
