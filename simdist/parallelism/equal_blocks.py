@@ -1,6 +1,6 @@
-"""Reuse of one block's results in a dry run for the other blocks whose parameters have the same shapes.
+"""Reuse of results between model blocks whose parameters have the same shapes, to speed up dry runs.
 
-Meta tensors have no values, so such blocks differ only in their names. Real workers reuse nothing.
+A dry run uses meta tensors, which have no values, so such blocks differ only in their names. Training reuses nothing.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ T = TypeVar("T")
 
 
 def share_between_blocks(worker: Worker, function: Function) -> Function:
-    """Return ``function(pieces, tensors, ...)``, or in a dry run a version that runs once for pieces of equal shapes.
+    """Return ``function``, or in a dry run a version of it that is cached by the shapes of its arguments.
 
-    ``tensors`` and the result are each a tensor, or a dict with one for each piece. Further arguments must not affect
-    the result's shapes, except for those passed by keyword.
+    It is called as ``function(pieces, tensors, ...)``, where each :class:`Piece` describes one sharded parameter.
+    ``tensors`` and the result are each a tensor, or a dict with one tensor per piece. Further arguments may affect the
+    result's shapes only if they are passed by keyword.
     """
     results = worker.ops.block_results
     if results is None:
@@ -45,11 +46,11 @@ def share_between_blocks(worker: Worker, function: Function) -> Function:
 async def share_requests(
     worker: Worker, pieces: Sequence[Piece], key: Hashable, inputs: Any, run: Callable[[], Coroutine[Any, Any, T]]
 ) -> T:
-    """Return ``await run()``. A dry run instead repeats the requests of an equal call, under the names of ``pieces``.
+    """Return ``await run()``. A dry run replays the requests of an earlier equal call, renamed to match ``pieces``.
 
     Args:
-        key, inputs: All else that the call depends on, as a hashable value and as tensors in lists. Neither they nor
-            the result may contain the pieces' names.
+        key, inputs: Everything else that the call depends on: a hashable value, and tensors in nested lists. Neither
+            these nor the result may contain the names of the pieces.
     """
     results = worker.ops.block_results
     summary = None if results is None else summarize_state(inputs)

@@ -1,8 +1,8 @@
-"""The collectives on the mesh axis ``experts``, for plans of a model that is split as in :class:`ExpertSplit`.
+"""The all-to-alls of expert parallelism on the mesh axis ``experts``, for dry runs (see :class:`ExpertSplit`).
 
-As in GShard (Lepikhin et al., arXiv 2006.16668), an all-to-all dispatches the tokens to their experts and another
-returns the outputs. Routing is assumed to be balanced, so all messages have one size. Like those of tensor parallelism,
-these collectives are unencoded, block the computation, and are recorded after it.
+As in GShard (Lepikhin et al., arXiv 2006.16668), one all-to-all dispatches the tokens to their experts and another
+returns the outputs. Routing is assumed to be balanced, so all messages have the same size. As in tensor parallelism,
+these collectives use no codec, do not overlap with computation, and are recorded after their segment's computation.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ CODEC_NAMES = {
     torch.float16: "fp16",
     torch.int64: "int64",
 }
-#: Receivers first need the number of tokens for each expert, to allocate their buffers.
+#: The all-to-alls of a forward pass. Receivers first need each expert's token count, to allocate their buffers.
 _FORWARD_PARTS = "counts", "dispatch", "combine"
 
 
@@ -36,7 +36,7 @@ async def exchange_tokens(job: Job, segment: SegmentPass) -> None:
 
 
 async def exchange_token_grads(job: Job, segment: SegmentPass) -> None:
-    """Issue the all-to-alls of a segment's backward pass, including those that it recomputes."""
+    """Issue the all-to-alls of a segment's backward pass, including those that activation checkpointing repeats."""
     recomputed = () if job.activation_checkpointing == "none" or segment.unit.root else _FORWARD_PARTS
     await _issue(job, segment, EXPERT_BACKWARD, (*recomputed, "combine", "dispatch"))
 

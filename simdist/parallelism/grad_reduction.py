@@ -41,7 +41,7 @@ class Compressions:
 
     replicas: Aggregation | None = None
     shards: Aggregation | None = None
-    #: The share of rows with a gradient that a plan assumes, by parameter name.
+    #: The fraction of rows that a dry run assumes to have a nonzero gradient, by parameter name.
     _row_shares: Mapping[str, float] = field(default_factory=dict, hash=False, repr=False)
 
     def on(self, axis: str) -> Aggregation | None:
@@ -52,7 +52,7 @@ class Compressions:
         return {}
 
     def select_for_parameter(self, axis: str, name: str, role: str) -> Aggregation | None:
-        """Return the method for one parameter, which is the same object in every call."""
+        """Return the compression or aggregation method for one parameter. Repeated calls return the same object."""
         method = self.on(axis)
         if method is None or method.whole:
             return method
@@ -76,8 +76,8 @@ class Reduction:
         chosen: The compression or robust aggregation method for each mesh axis.
         lr: Maps a parameter name and a step to the scheduled learning rate of that parameter's optimizer.
         attack: The attack that replaces the gradients of Byzantine workers, or None if all workers are honest.
-        deferred: Whether :meth:`over_replicas` leaves the replicas' gradients apart, for a later :meth:`average`.
-        accumulated: This replica's gradient shards from earlier micro-batches, which :meth:`over_shards` adds.
+        deferred: Whether :meth:`over_replicas` skips the averaging, which the caller does later with :meth:`average`.
+        accumulated: This worker's gradient shards from earlier micro-batches, which :meth:`over_shards` adds.
     """
 
     layout: Layout
@@ -117,7 +117,7 @@ class Reduction:
     def _zeros(self, link: ReductionContext, like: Values) -> Tensor:
         template = like[link.name]
         shape = (link.axis.size, *link.shape) if link.scatter else link.shape
-        # Gradients differ per worker even when parameters do not, so a cohort needs full-size worker axes.
+        # Gradients differ per worker even when parameters do not, so stacked workers each need their own zeros.
         return link.worker.ops.each(lambda _: template.new_zeros(shape))
 
     def use_of(self, buffer: tuple[Piece, ...], worker: Worker) -> UsageHint:
@@ -149,10 +149,10 @@ class Reduction:
         return buffers
 
     def _should_keep_all(self, uses: Mapping[tuple[Piece, ...], UsageHint]) -> bool:
-        """Return whether a vectorized engine should keep each worker's gradients of the summed buffers too.
+        """Return whether a vectorized engine should keep per-worker gradients even for buffers that are only summed.
 
-        A compressor reads its gradients before any sum is requested, so the sums would take a second backward pass.
-        Avoiding that is worth up to twice the memory.
+        A compressor reads its per-worker gradients before any sum is requested, so computing the sums later would take
+        a second backward pass. All gradients are kept if that at most doubles their memory.
         """
         if self.chosen.replicas is None and self.chosen.shards is None:
             return False
@@ -192,7 +192,7 @@ class Reduction:
             values |= self.layout.cut(plain, await self.layout.scatter_flat(plain, packed, worker), worker)
         if self.accumulated:
             values = {name: self.accumulated[name].to(x.dtype) + x for name, x in values.items()}
-        # A deferred reduction passes on the values without averaging any of them.
+        # A deferred reduction passes an empty buffer, so that no value is averaged over replicas.
         return partial(self._compressed, () if self.deferred else buffer, values, memories, new, worker, step)
 
     async def over_replicas(
@@ -211,7 +211,8 @@ class Reduction:
         """
         values: Values = {}
         new: CompressionStates = {}
-        # Issue the all-reduces first, so that a cohort computes the unreduced gradients in the same backward pass.
+        # Issue the all-reduces first, so that a vectorized engine computes the unreduced gradients in the same backward
+        # pass.
         for synced in (True, False):
             chosen = [c for buffer, c in crossings.items() if any(piece.synced for piece in buffer) == synced]
             for means, states in await together(*(crossing() for crossing in chosen)):
@@ -275,7 +276,7 @@ class Reduction:
         worker: Worker,
         step: int,
     ) -> Values:
-        """Return the mean gradients and add the states to ``new``. The groups' methods run concurrently."""
+        """Return the mean gradients, storing the compression states in ``new``. Different methods run concurrently."""
         groups: dict[int, dict[Piece, Tensor]] = {}
         for piece, x in gradients.items():
             groups.setdefault(id(self.get_compressor(axis, piece)), {})[piece] = x
@@ -295,7 +296,7 @@ class Reduction:
         keys = [f"{axis}/{piece.name}" for piece in gradients]
         states = [memories[key] for key in keys]
         if axis == "replicas" and worker.mesh.replicas.size == 1:
-            # A subgroup of one replica sends nothing, so it skips the method, as a mesh of one does.
+            # A subgroup of one replica sends nothing, so it skips compression, like a mesh with one replica.
             new |= zip(keys, states, strict=True)
             return {piece.name: x for piece, x in gradients.items()}
         if axis == "replicas":
@@ -315,7 +316,7 @@ class Reduction:
     async def _combine(
         self, axis: str, gradients: Mapping[Piece, Tensor], before: list[Any], worker: Worker, step: int
     ) -> tuple[list[Tensor], list[Any]]:
-        """Return the mean and the new state of each gradient, given its state ``before``."""
+        """Return the mean and the new compression state of each gradient, given the previous states ``before``."""
         method = self.get_compressor(axis, next(iter(gradients)))
         named = {piece.name: x for piece, x in gradients.items()}
         links = {piece.name: self._link(axis, piece, worker, step, x) for piece, x in gradients.items()}
@@ -359,6 +360,7 @@ class Reduction:
         return method
 
     def _link(self, axis: str, piece: Piece, worker: Worker, step: int, like: Tensor | None = None) -> ReductionContext:
+        """Return the context that a compressor receives for reducing the gradient of ``piece`` on ``axis``."""
         label = worker.mesh.workers.label
         named = worker.labelled(label.purpose, piece.name, "grads")
         on = piece._get_shard_axis(named) if axis == "shards" else named.mesh.replicas

@@ -36,10 +36,11 @@ EvaluationTarget: TypeAlias = Literal["mean", "each", "both"]
 
 
 class BatchCosts:
-    """Selects the batches whose FLOPs a worker records.
+    """Selects the micro-batches whose FLOPs a worker records, for tasks whose FLOPs depend on the batch.
 
-    Workers in lockstep share one record, so they take that of the step's slowest replica, in which each micro-batch
-    lasts as long as on its slowest shard. Other workers record their own batches.
+    Costs are ``CostScales``: factors on each FSDP unit's forward and backward FLOPs. Workers in lockstep share one
+    timing record, so all of them record the step's slowest replica, in which each micro-batch takes as long as on its
+    slowest shard. Other workers record their own batches.
     """
 
     def __init__(self, task: Task, accumulate: int, shards: int, lockstep: bool) -> None:
@@ -108,23 +109,22 @@ class Job:
         sync_every: Whether gradients are reduced after every micro-batch instead of only after the last.
         clip_grad_norm: Maximum global gradient norm, or None to disable clipping.
         activation_checkpointing: Activation checkpointing mode of every unit except the root.
-        ema: Decay of the exponential moving average of the parameters, which is evaluated in their place. None disables
-            it.
+        ema: Decay of an exponential moving average of the parameters, which validation then uses. None disables it.
         precision: The mixed-precision policy.
         computes_in: The dtype of matmul operands (:attr:`simdist.scenario.scenario.Scenario.computes_in`).
         weight_decay_groups: Maps parameter name patterns to weight decay. The last match wins.
         notes: Notices to show the user before the run.
         clips_replicas: Whether ``clip_grad_norm`` limits each replica's own gradient instead of their mean.
-        swa: The stochastic weight average of the parameters, which is evaluated in their place. None disables it.
+        swa: Settings of stochastic weight averaging, whose result validation then uses. None disables it.
         micro_batch: Examples in one worker's micro-batch.
         batch_workers: Number of workers whose gradients enter one optimizer step, or None for all of ``mesh``.
-        stages: The model's pipeline stages, or none if it is not split.
-        lr_factor: Returns a further factor on the scheduled learning rate of a step, or is None.
+        stages: The model's pipeline stages; empty without pipeline parallelism.
+        lr_factor: Optionally maps a step to an additional factor on its scheduled learning rate.
         shard_dims: The sharded dimension of the parameters for which it is not 0 (``mesh.shard_dim``).
         shard_rules: The inner and outer optimizers, all of which must support a parameter's sharded dimension. Empty if
             the training method needs dimension 0.
-        transforms: What changes each gradient before it is clipped, such as privacy and SAM.
-        sharding: What the shards divide (``mesh.sharding``).
+        transforms: The transforms that change each gradient before it is clipped, such as differential privacy and SAM.
+        sharding: Whether the ``optimizer`` state, the ``gradients`` too, or everything is sharded (``mesh.sharding``).
         defers_replica_sync: Whether ``sync_every`` applies only to shards, and replicas average once per step.
         offloads: Whether the state of an outer optimizer stays in host memory between its steps.
     """
@@ -169,7 +169,7 @@ class Job:
 
     @property
     def gradient_rule(self) -> GradientRule | None:
-        """The first transform that takes further passes, if any."""
+        """The first transform that runs additional forward and backward passes, such as SAM, or None."""
         return next((one for one in self.transforms if isinstance(one, GradientRule)), None)
 
     @property
@@ -178,7 +178,7 @@ class Job:
         return next((one for one in self.transforms if isinstance(one, GaussianMechanism)), None)
 
     def add_transform(self, transform: GradientTransform, *, first: bool = False) -> Job:
-        """Return the job with ``transform`` after its other ones, or ``first``, so that privacy applies to it."""
+        """Return the job with ``transform`` appended. ``first`` prepends it instead, so that privacy applies to it."""
         return replace(self, transforms=(transform, *self.transforms) if first else (*self.transforms, transform))
 
     @property
@@ -208,12 +208,15 @@ class Job:
         return self.clips_replicas and self.clip_grad_norm is not None and self.mesh.replicas > 1
 
     def restrict_to_replica(self) -> Job:
-        """Return the job of one independently training replica, whose parameters a schedule also changes."""
+        """Return the job of one replica that trains independently, while a schedule also changes its parameters."""
         shards = self.mesh.shards
         return replace(self, mesh=MeshShape(1, shards), rule=self.rule.allow_external_updates(shards))
 
     def exempt_server(self, trainers: int) -> Job:
-        """Return the job with ``attack.workers`` counted among the ``trainers`` replicas that follow a server."""
+        """Return the job with all ``attack.workers`` attackers among the ``trainers`` replicas of a parameter server.
+
+        Attackers are the workers with the lowest indices, which include the server's, so their count is raised.
+        """
         if (attack := self.attack) is None:
             return self
         try:
@@ -255,7 +258,8 @@ class Job:
     def _select_gradient_sync(self) -> GradientSync | None:
         if self.compressions.whole or self.clips_before_averaging:
             return "once"
-        # Collectives within a replica that wait for the other replicas would hold up those of the backward pass.
+        # If a compressor communicates within a replica, run it after backward. Its collectives wait for the other
+        # replicas, and would otherwise delay those of the backward pass.
         method = self.compressions.replicas
         is_divided = self.mesh.shards > 1 or self.task.tensor_split is not None
         return self.gradient_sync or ("once" if method and method.spans_shards and is_divided else None)
@@ -295,7 +299,7 @@ class Job:
             counts_unlabeled=counts_unlabeled,
             joins=task.joins,
             vectorises=task.vectorises,
-            # Verify only at steps 1, 2, 4, 8, ...
+            # Verifying that workers' batches can be concatenated is expensive, so do it only at steps 1, 2, 4, 8, ...
             verify_joins=task.audited and step & (step - 1) == 0,
             accumulation_dtype=self.precision.reduce,
             around=task.around,
@@ -313,12 +317,12 @@ class Job:
 
     @cached_property
     def stacked_loss(self) -> StackedLossFn | None:
-        """The task's own loss for stacked workers, if it has one for the compute dtype."""
+        """The task's loss function for the stacked tensors of many workers, or None if the compute dtype has none."""
         return self.task.make_stacked_loss(self.precision.compute)
 
     @cached_property
     def told(self) -> tuple[str, ...]:
-        """Names of the parameters to check for a gradient in each step; one that has none skips that step's update."""
+        """Names of the parameters to check for a gradient in each step. A parameter without one is not updated."""
         return tuple(p.name for unit in self.task.units for p in unit.params if p.moves) if self.task.skips else ()
 
     def reduction(self, layout: Layout) -> Reduction:
@@ -333,7 +337,10 @@ class Job:
         )
 
     async def simulate_passes(self, worker: Worker, what: str, forward: float, backward: float = 0.0) -> None:
-        """Simulate the FLOPs of a method's own passes over so many micro-batches, without communication."""
+        """Simulate the time of a method's extra passes, without communication.
+
+        ``forward`` and ``backward`` are the numbers of micro-batches for each pass, and may be fractional.
+        """
         flops = sum(forward * unit.forward_flops + backward * unit.backward_flops for unit in self.task.units)
         segments = self.task.stretches or sequential_segments(self.task.units)
         operators = add_operators(
@@ -359,7 +366,7 @@ class Job:
 
 
 def _repeat(operators: PassOperators | None, micro_batches: float) -> PassOperators | None:
-    """Return the operators of a pass over so many micro-batches. Less than one is a smaller batch."""
+    """Return the operators of a pass over ``micro_batches`` micro-batches. A value below 1 means one smaller batch."""
     if operators is None or not micro_batches:
         return None
     return operators.resize_batch(micro_batches) if micro_batches < 1 else operators.scale(micro_batches)

@@ -1,7 +1,8 @@
 """Weights that turn the mean of the micro-batches' losses into the mean over all labeled tokens of a step.
 
-A micro-batch with n of the N labels in M micro-batches has the weight n M / N, as under transformers' Trainer with
-``average_tokens_across_devices``. N takes an all-reduce of one int64 over the shards, and then over the replicas.
+If a step has N labeled tokens in M micro-batches, a micro-batch with n of them has the weight n M / N, as in
+transformers' Trainer with ``average_tokens_across_devices``. Computing N takes an all-reduce of one int64 over the
+shards, and then another over the replicas.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from simdist.program.objective import MicroBatch, MicroBatchResult, Objective, P
 
 @dataclass(frozen=True)
 class LabelWeights:
-    """The weight of each micro-batch of a step, by its slot. A missing one is 1."""
+    """The loss weight of each micro-batch of a step, by its global index (slot). The default weight is 1."""
 
     by_slot: Mapping[int, float] = field(default_factory=dict)
 
     def scale(self, loss: Tensor, micro: MicroBatch) -> Tensor:
         """Return the weighted loss of a micro-batch, or the weighted gradient of that loss."""
         weight = self.by_slot.get(micro.draw.slot)
-        # The sum clears the sign of UNLABELED_LOSS, because the weights already leave such a batch out of the mean.
+        # Adding 0.0 turns UNLABELED_LOSS (-0.0) into 0.0: the weights already exclude such a batch from the mean.
         return loss if weight is None else loss * weight + 0.0
 
     def apply(self, objective: Objective) -> Objective:
@@ -45,9 +46,11 @@ class LabelWeights:
 async def weigh_labels(
     job: Job, worker: Worker, step: int, data_shard: int | None, owner: int | None = None
 ) -> LabelWeights:
-    """Count the labels of ``step`` on the workers that average their gradients, if the task weights by them.
+    """Return the loss weights for ``step``, by counting labels over the workers that average their gradients.
 
-    Privacy and robust aggregators bound the influence of each example or worker, which weights would undo.
+    Privacy and robust aggregators bound the influence of each example or worker, which weights would undo. Privacy
+    therefore disables the weights, and the sum of the counts stops before the first mesh axis with a robust aggregator.
+    A task without a ``label_counter`` has no weights either.
 
     Args:
         owner: The worker whose batches this one trains on, if not its own.

@@ -40,11 +40,12 @@ if TYPE_CHECKING:
 
 
 Values = dict[str, Tensor]
-#: Elements from which a further copy of a parameter or gradient costs more than the calls that avoid it.
+#: If a parameter has more elements than this, its flat buffer is handled one parameter at a time, because the saved
+#: copy outweighs the extra calls.
 _LARGE_PARAMETER = 2**20
 #: When gradients are averaged over replicas (``mesh.gradient_sync``). None selects the optimizer's default.
 GradientSync: TypeAlias = Literal["by_unit", "once"]
-#: What the shards divide (``mesh.sharding``): ZeRO stage 1, 2 or 3.
+#: The state that is sharded (``mesh.sharding``), corresponding to ZeRO stages 1, 2 and 3.
 Sharding: TypeAlias = Literal["optimizer", "gradients", "full"]
 
 
@@ -130,10 +131,10 @@ class Layout:
         self._scopes: dict[tuple[tuple[str, ...], int | None], Scope] = {}
 
     def narrow_scope(self, worker: Worker, names: Iterable[str], grain: int | None = None) -> Worker:
-        """Return ``worker`` for requests that depend only on the named parameters, if there are replicas to wait for.
+        """Return ``worker`` with a :class:`Scope` of the named parameters, or unchanged if there is only one replica.
 
         Args:
-            grain: The fewest parameters for which the requests could be issued on their own; by default all.
+            grain: The smallest number of parameters for which the requests could be issued separately; by default all.
         """
         if self.mesh.replicas == 1:
             return worker
@@ -144,13 +145,13 @@ class Layout:
         return worker.with_scope(self._scopes[key])
 
     def narrow_for_update(self, worker: Worker) -> Worker:
-        """Return ``worker`` with a scope that :meth:`narrow_to_stack` may narrow, unless the stacks are coupled."""
+        """Return ``worker`` with a scope of all parameters, or unchanged if any stack's update depends on others."""
         if not self.assignments or any(a.rule.couples_stacks or a.rule.needs_closure for a in self.assignments):
             return worker
         return self.narrow_scope(worker, self._places)
 
     def narrow_to_stack(self, worker: Worker, a: Assignment) -> Worker:
-        """Return ``worker`` for the optimizer's requests on one stack, given that of :meth:`narrow_for_update`."""
+        """Return ``worker``, which comes from :meth:`narrow_for_update`, with its scope narrowed to one stack."""
         if worker.scope is None:
             return worker
         return self.narrow_scope(worker, a.parameters, find_smallest_batch(a).parameters)
@@ -216,8 +217,8 @@ class Layout:
     def _move_to_stacks(self, local: Values) -> list[Tensor]:
         """Return :meth:`stack` and empty ``local``.
 
-        A cohort holds gradients for each replica if the replicas differ. Moving them in their own order frees each
-        unit's buffer as the stacks fill, so that there are never two copies of all.
+        Stacked workers hold one gradient per replica if the replicas differ. Moving the gradients in the order of
+        ``local`` frees each unit's buffer as the stacks fill, so that the gradients are never all in memory twice.
         """
         stacks = []
         targets: Values = {}
@@ -247,12 +248,13 @@ class Layout:
         return {name: x for group in gathered for name, x in group.items()}
 
     async def regather(self, unit: UnitLayout, local: Values, worker: Worker) -> None:
-        """All-gather one FSDP unit again, only for the traffic: the caller still has its full parameters."""
+        """All-gather one FSDP unit again, only to record the traffic. The caller still has the full parameters."""
         await together(*(self._gather_flat(group, local, worker) for group in unit.groups))
 
     async def _gather(self, group: tuple[Piece, ...], local: Values, worker: Worker) -> Values:
         if self.keeps_params and not (group[0].trained and group[0].reached):
-            worker = worker.labelled(DIAGNOSTIC, group[0].name, "params")  # a real worker still has these values
+            # Under ZeRO-1 and ZeRO-2, a real worker keeps these parameters, so their all-gather costs nothing.
+            worker = worker.labelled(DIAGNOSTIC, group[0].name, "params")
         whole = await self._gather_flat(group, local, worker)
         return worker.ops.apply_shared(partial(share_between_blocks(worker, self._unpack), group), whole)
 
@@ -363,7 +365,7 @@ def _list_params(units: Sequence[Unit]) -> list[tuple[str, ParamSpec]]:
 
 
 def _separate_experts(groups: Iterable[tuple[Piece, ...]]) -> tuple[tuple[Piece, ...], ...]:
-    """Return the nonempty groups, split so that the same workers shard all pieces of each."""
+    """Split the groups by expert-parallel degree, so that the same workers shard all parameters of each group."""
     return tuple(
         tuple(p for p in group if p.placement.experts == size)
         for group in groups

@@ -1,10 +1,10 @@
 """The order in which forward and backward visit FSDP units, and the all-gathers before each visit.
 
-The order follows FSDP2. A unit is gathered for each call unless it is still unsharded. It is freed after forward if it
-reshards, and always after backward. A unit that calls other units runs in segments around them: the root's embedding
-runs first and its head last, so backward begins and ends in the root. Backward skips a unit if all parameters up to its
-end are frozen, but FSDP2 still prefetches one unit in reverse forward order, whether or not it is needed. A unit's
-gradients are complete after the backward pass of its first call.
+The order follows FSDP2. A unit is all-gathered for each call unless it is still unsharded. It is freed after forward if
+it reshards, and always after backward. A unit that calls other units runs in *segments* around them: the root's
+embedding runs first and its head last, so backward begins and ends in the root. Backward skips a unit if its parameters
+and those of all earlier units are frozen, but FSDP2 still prefetches one unit in reverse forward order, whether or not
+it is needed. A unit's gradients are complete after the backward pass of its first call.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class SegmentPass(NamedTuple):
             because DDP's buckets cover all trainable parameters.
         completes: In backward, whether the unit's gradients are complete after this segment.
         frees: Whether the unit's unsharded parameters are freed after this segment.
-        stretch: Index of the forward segment in the task, or None if there is none.
+        stretch: Index of the segment in the task's forward segments, or None if ``runs`` is False.
         forward_operators, backward_operators: The operators of the two passes by kind, or None if unknown.
     """
 
@@ -52,7 +52,7 @@ class SegmentPass(NamedTuple):
     backward_operators: PassOperators | None = None
 
     def scale(self, scales: CostScales | None) -> SegmentPass:
-        """Return the segment with the FLOPs of one batch."""
+        """Return the segment with its FLOPs and operators multiplied by one batch's factors ``scales``."""
         if not scales or self.unit.name not in scales:
             return self
         forward, backward = scales[self.unit.name]
@@ -163,7 +163,7 @@ def build_pass_order(units: Sequence[UnitLayout], stretches: Sequence[ForwardSeg
 
 
 def _set_weights(operators: PassOperators | None, weights: float) -> PassOperators | None:
-    """Count all of a segment's weights, which include embedding tables and the experts that a stand-in omits."""
+    """Set the weight count to all of a segment's weights, including embedding tables and experts that did not run."""
     return operators and operators._replace(weights=weights)
 
 
@@ -211,7 +211,7 @@ async def compute_backward(
     )
     flops, operators = describe_recomputation(segment, checkpointing)
     if getattr(segment.unit.again, checkpointing) and not segment.unit.root and (flops or weights):
-        # Issue both in one wave, so that overlap scheduling treats them as a single pass.
+        # Issue the recomputation and the backward pass together, so that overlap scheduling treats them as one pass.
         await together(backward.compute_pass(flops, "forward", weights, dtype, operators), gradients)
     else:
         await gradients
