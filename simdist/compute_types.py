@@ -18,9 +18,9 @@ OP_CLASSES: tuple[OpClass, ...] = get_args(OpClass)
 MATMUL_DTYPES: tuple[MatmulDtype, ...] = get_args(MatmulDtype)
 #: Fused attention kernels work on blocks of this many queries and keys, and skip those that are entirely masked.
 ATTENTION_BLOCK = 128
-#: The backward pass of fused attention has four matmuls for the forward pass's two, and recomputes the scores.
+#: Backward FLOPs of fused attention relative to forward: four matmuls instead of two, plus one to recompute the scores.
 ATTENTION_BACKWARD = 2.5
-#: Elementwise operators read their saved inputs as well as the gradient, so they move about twice as much in backward.
+#: Backward memory traffic of elementwise operators relative to forward: they read the saved inputs and the gradient.
 ELEMENTWISE_BACKWARD = 2.0
 _OPTIONAL_PARTS = (
     *("tuned_attention", "compiled_attention", "compiled_activations", "compiled_calls", "logits"),
@@ -68,15 +68,16 @@ class CodingCost:
 class GradientReadiness:
     """Size of one parameter's gradient and the point in the backward pass at which it is ready.
 
-    A unit's backward pass may be split into segments. The root unit can have one before and one after all other units.
+    A segment is a part of an FSDP unit's pass that enters no other unit. The root unit can have one segment before and
+    one after all other units.
 
     Attributes:
         numbers: number of elements.
         done: fraction of the FSDP unit's current backward segment that has run when the gradient is ready.
-        passes_left: number of the unit's backward segments that run after the current one. If the unit has too few, the
-            gradient is ready in its first.
-        registered: 1-based position of the parameter in the model's registration order, which DDP uses to fill its
-            buckets if a step can leave parameters unused. 0 if no step can.
+        passes_left: number of the unit's backward segments that run after the current one. If the unit does not have
+            that many, the gradient is ready in the unit's first backward segment.
+        registered: 1-based position of the parameter in the model's registration order, in which DDP fills its buckets
+            if a step can leave parameters unused. 0 if every step uses all parameters.
     """
 
     numbers: int
@@ -87,14 +88,16 @@ class GradientReadiness:
 
 @dataclass(frozen=True)
 class Scope:
-    """The parameters that an operation works on. It depends only on their gradients and on earlier work on them.
+    """The parameters that an operation works on, which tell the timing simulation when the operation can start.
+
+    The operation waits only for the gradients of these parameters and for earlier operations on them.
 
     Attributes:
-        parameters: the index of each in the model.
-        units: the FSDP unit of each.
-        grain: the fewest parameters for which the operation can run on its own. If that is not all of them, they are
-            equally large.
-        owners: the number of workers that divide the parameters, each computing for its share at the same time.
+        parameters: the index of each parameter in the model.
+        units: the name of each parameter's FSDP unit.
+        grain: the smallest number of parameters for which the operation can run separately. If it is less than
+            ``len(parameters)``, all parameters must have the same size.
+        owners: the number of workers that divide the parameters among themselves and compute in parallel.
         is_batched: whether a computation launches its kernels once for all parameters, instead of once for each.
     """
 
@@ -131,27 +134,29 @@ FULL_RECOMPUTE = RecomputeFractions()
 
 
 class PassOperators(NamedTuple):
-    """Totals over the operators of a pass. They depend on neither the device nor the dtype.
+    """Device-independent totals over the operators of a forward or backward pass. Only bytes depend on the dtype.
 
-    Elementwise operators are not listed, because their number depends on the kernels that a device selects. They work
-    on the results of matmuls and attention, so their memory traffic is estimated from the size of those.
+    Elementwise operators are not counted, because their number depends on the kernels that a device selects. Their
+    memory traffic is estimated from the output sizes of matmuls and attention. Fields marked (launch) are recorded only
+    by ``simdist launch``, which observes the operators of a user's script.
 
     Attributes:
-        attention_flops: The part of the pass's FLOPs that is fused attention, in which masked scores count.
-        attention_executed: The FLOPs that those kernels execute: without masked blocks, and with recomputed scores.
+        attention_flops: The part of the pass's FLOPs that is in fused attention, including masked scores.
+        attention_executed: The FLOPs that attention kernels execute, which skip masked blocks and recompute scores.
         operands: Elements that matmuls and attention read and write.
-        activations: Elements of their results in forward, and ``ELEMENTWISE_BACKWARD`` times as many in backward.
+        activations: Output elements of matmuls and attention in forward, or ``ELEMENTWISE_BACKWARD`` times as many in
+            backward.
         weights: Elements of the weights and weight gradients.
         calls: Number of matmuls and attention kernels.
-        tuned_attention: The part of ``attention_executed`` in kernels for the GPU's architecture, such as those of
-            FlashAttention 3. Only a launch knows this and the next three parts.
-        compiled_attention: The part of the other attention that is under ``torch.compile``.
-        compiled_activations: The part of ``activations`` that is under ``torch.compile``.
-        compiled_calls: The same for ``calls``.
-        logits: The part of ``activations`` that only a cross entropy reads. A launch does not know it.
-        eager_calls: The part of ``calls`` that a launch has seen run eagerly. They add no ``activations`` or
-            ``weights``, because the operators between them were seen too.
-        eager_bytes: The memory traffic of those other operators, in their own dtypes.
+        tuned_attention: The part of ``attention_executed`` in kernels that are tuned for the GPU's architecture, such
+            as FlashAttention 3 (launch).
+        compiled_attention: The part of the remaining ``attention_executed`` that is under ``torch.compile`` (launch).
+        compiled_activations: The part of ``activations`` that is under ``torch.compile`` (launch).
+        compiled_calls: The part of ``calls`` that is under ``torch.compile`` (launch).
+        logits: The part of ``activations`` that only a cross entropy reads. ``simdist launch`` does not record it.
+        eager_calls: The part of ``calls`` that ran in eager mode (launch). These calls add no ``activations`` or
+            ``weights``, because the operators between them are counted in ``eager_bytes``.
+        eager_bytes: Bytes that the operators between the eager calls read and write, in their own dtypes (launch).
     """
 
     attention_flops: float = 0.0
@@ -169,11 +174,11 @@ class PassOperators(NamedTuple):
     eager_bytes: float = 0.0
 
     def mark_eager(self) -> PassOperators:
-        """Return the same operators without the estimate of those between them."""
+        """Return these totals for eager mode, in which elementwise traffic is observed instead of estimated."""
         return self._replace(activations=0.0, weights=0.0, eager_calls=self.calls)
 
     def mark_compiled(self) -> PassOperators:
-        """Return the same operators under ``torch.compile``."""
+        """Return these totals with all operators marked as running under ``torch.compile``."""
         return self._replace(
             compiled_attention=self.attention_executed - self.tuned_attention,
             compiled_activations=self.activations,
@@ -181,7 +186,7 @@ class PassOperators(NamedTuple):
         )
 
     def serialize(self) -> dict[str, float]:
-        """Return the totals by name, without the parts of other totals that are zero."""
+        """Return the totals by field name, omitting optional fields that are zero."""
         return {name: total for name, total in self._asdict().items() if total or name not in _OPTIONAL_PARTS}
 
     def scale(self, factor: float) -> PassOperators:
@@ -205,7 +210,7 @@ def derive_backward(
 ) -> PassOperators:
     """Return the operators of the backward pass that belongs to ``forward``.
 
-    The gradients of a matmul are matmuls on operands of the same shapes, of which frozen weights need only one.
+    The backward pass of a matmul is two matmuls on operands of the same shapes, or one if the weight is frozen.
 
     Args:
         attention_ratio: The FLOPs of attention in ``backward_flops``, relative to those in the forward pass.
@@ -225,13 +230,16 @@ def derive_backward(
 
 
 def derive_recomputation(forward: PassOperators, forward_flops: float, flops: float, attention: bool) -> PassOperators:
-    """Return the operators that activation checkpointing repeats, given their FLOPs and whether attention is one."""
+    """Return the operators that activation checkpointing recomputes.
+
+    ``flops`` of the pass's ``forward_flops`` are recomputed, including fused attention if ``attention`` is set.
+    """
     if not attention:
         forward_flops -= forward.attention_flops
         forward = forward._replace(attention_flops=0.0, attention_executed=0.0)
     matmul_flops = forward_flops - forward.attention_flops
     share = max(flops - forward.attention_flops, 0.0) / matmul_flops if matmul_flops > 0 else 0.0
-    # Elementwise operators are repeated in any case, and take as long to launch.
+    # All elementwise operators are recomputed, so ``activations`` and the number of launches are not scaled.
     return forward._replace(operands=share * forward.operands, weights=share * forward.weights)
 
 

@@ -14,7 +14,7 @@ from simdist.url_redaction import redact, redact_data
 
 #: The distribution name for pip. ``simdist`` on PyPI is an unrelated project.
 DISTRIBUTION = "simdist-testbed"
-#: Packages whose frames a warning skips on its way to the user's line.
+#: Packages whose stack frames are skipped when a warning is attributed to the user's code.
 _LIBRARIES = ("simdist", "pydantic", "importlib", "contextlib", "functools")
 
 
@@ -108,7 +108,7 @@ def join_first(names: Sequence[str], limit: int) -> str:
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-#: Ends the message that refuses to start a run where one is already stored.
+#: Suffix of the error message for an output folder that already holds a run.
 RESUME_ADVICE = ". To continue that run, use `simdist resume`, or add --resume to `simdist run`"
 
 

@@ -121,7 +121,7 @@ class Codec(Settings, ABC):
     def select_for(self, name: str, role: str) -> Codec:
         """Return the codec for the gradient of the parameter with this name and role; by default this one.
 
-        It is called for codecs under ``compression``. A message under ``wire`` holds several parameters.
+        Only codecs under ``compression`` are asked, because a message under ``wire`` holds several parameters.
         """
         return self
 
@@ -181,7 +181,7 @@ class Codec(Settings, ABC):
         return {}
 
     def _reuse_shapes(self, options: object, inputs: Payload, call: Callable[[], Payload]) -> Payload:
-        """Return ``call()``. Meta inputs are coded once for each shape, which a plan repeats in every layer."""
+        """Return ``call()``. For meta inputs, cache the output shapes, which every layer of a dry run repeats."""
         if self.pointwise or not inputs or not all(x.is_meta for x in inputs):
             return call()
         key = options, *((x.shape, x.dtype) for x in inputs)
@@ -299,7 +299,7 @@ def _move_noise(noise: Noise, device: torch.device) -> Noise:
 
     def draw(shape: Sequence[int], drawn_on: torch.device) -> Tensor:
         samples = draw_on_device(noise, shape, drawn_on)
-        # Samples that several messages share are expanded, and are copied only once.
+        # Messages that share samples get an expanded view. Copy only its distinct elements to the device.
         distinct = samples[tuple(slice(None) if stride else slice(1) for stride in samples.stride())]
         return distinct.to(device).expand(samples.shape)
 

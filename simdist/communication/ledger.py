@@ -45,8 +45,8 @@ class LedgerEntry:
         payload_bytes: size of the full buffer (see :class:`simdist.communication.descriptors.CollectiveOp`).
         sent_bytes_per_worker: mean bytes sent per rank; may be fractional if the chunks are unequal.
         sent_bytes_total: exact sum over all ranks of all groups.
-        workers: the sender and receiver of a message, or the workers of a single group; empty for all groups of the
-            axis.
+        workers: the sender and receiver of a message, or the workers of one process group; empty if the entry covers
+            all groups of the axis.
         plans: the collective algorithm of each group.
         root: source rank of a broadcast.
     """
@@ -69,15 +69,15 @@ class LedgerEntry:
 
     @property
     def routing_key(self) -> tuple[object, ...]:
-        """A key shared by log entries that send the same messages; valid until they are garbage-collected.
+        """A key that is equal for log entries that send the same messages.
 
-        Algorithms are compared by identity because hashing them is slow.
+        Algorithms are compared by ``id`` because hashing them is slow, so the key is valid only while they exist.
         """
         return (self.op, self.axis, self.payload_bytes, self.root, self.workers, *map(id, self.plans))
 
 
 class _Rows(NamedTuple):
-    """Consecutive rows of one step, with their (start, end) times or a function that yields them."""
+    """Consecutive rows of one step, with their (start, end) times in seconds or a function that yields the times."""
 
     step: int
     entries: Sequence[LedgerEntry]
@@ -110,7 +110,7 @@ class Ledger:
     ) -> LedgerEntry:
         """Build the log entry of a collective on all process groups of its mesh axis, or only on ``workers``."""
         size = self.mesh.size(op.axis)
-        # Equivalent groups share one object, and hashing a plan is linear in the size of its group.
+        # Deduplicate algorithms by identity: equivalent groups share one object, and hashing is linear in group size.
         distinct = {id(plan): plan for plan in plans}
         counts = [(distinct[key], n) for key, n in Counter(map(id, plans)).items()]
         total = sum(n * self._sent(plan, op.op, op.payload_bytes, size, op.root) for plan, n in counts)
@@ -210,7 +210,7 @@ class Ledger:
         """Return the entries of the current mesh in order of first use, each with the number of rows that share it.
 
         Args:
-            occurrences: returns how often the rows of a step count; once by default.
+            occurrences: maps a step number to the number of times that its rows are counted; by default once.
         """
         parts = self._parts[self._first_part :]
         repeats = Counter[int]()
@@ -225,7 +225,7 @@ class Ledger:
         return [(entry, rows[key]) for key, entry in distinct.items()]
 
     def count_transfers(self, occurrences: Callable[[int], int] | None = None) -> list[tuple[LedgerEntry, int]]:
-        """Like :meth:`count_entries`, with one entry for all those that send the same messages."""
+        """Like :meth:`count_entries`, but merge the entries that have the same :attr:`LedgerEntry.routing_key`."""
         groups: dict[tuple[object, ...], tuple[LedgerEntry, int]] = {}
         for entry, rows in self.count_entries(occurrences):
             key = entry.routing_key

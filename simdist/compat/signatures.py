@@ -66,7 +66,8 @@ def init_unit_layout(init: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         from simdist.compute_types import FULL_RECOMPUTE
 
         kwargs = _name_arguments("name pieces groups buffers forward_flops backward_flops regather", args, kwargs)
-        args, kwargs = (), {"differentiated": True, "root": False, "again": FULL_RECOMPUTE, **kwargs}
+        args = ()
+        kwargs = {"differentiated": True, "root": False, "again": FULL_RECOMPUTE, **kwargs}
     init(self, *args, **kwargs)
 
 

@@ -42,7 +42,9 @@ class _UnsupportedYamlError(Exception):
 
     def __init__(self, got: str, expected: str, mark: Any) -> None:
         super().__init__(got)
-        self.got, self.expected, self.line = got, expected, mark.line + 1
+        self.got = got
+        self.expected = expected
+        self.line = mark.line + 1
 
 
 class _Extent(NamedTuple):
@@ -57,7 +59,7 @@ class _Loader(yaml.SafeLoader):
         super().__init__(text)
         self._level = 0
         self._aliased = 0
-        #: Holds only fully composed nodes, so an alias to a missing node is recursive.
+        #: Holds only fully composed nodes, so an alias to a node that is missing here is inside that node (recursive).
         self._extents: dict[yaml.Node, _Extent] = {}
 
     def compose_node(self, parent: Any, index: Any) -> Any:

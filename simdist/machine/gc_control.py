@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _NEVER = 2**30
-#: The ``young_threshold`` of plans, whose tensors have no storage.
+#: The ``young_threshold`` for dry runs (``simdist plan``), whose meta tensors hold no memory.
 PLAN_THRESHOLD = 50_000
 
 
@@ -17,11 +17,11 @@ def disable_full_gc(young_threshold: int | None = None) -> Iterator[None]:
     """Disable full garbage collections within the context, while still collecting the young generations.
 
     A full collection scans all live objects, which during a step include every worker coroutine and its state. With
-    4,096 workers, this took a third of the step time. Few of those objects are alive between steps. Short-lived cycles,
-    such as those in a worker's forward and backward pass, are still collected promptly.
+    4,096 workers, these scans would take a third of the step time. Few of those objects are alive between steps.
+    Short-lived cycles, such as those in a worker's forward and backward pass, are still collected promptly.
 
     Args:
-        young_threshold: the allocations between two young collections, for code whose cycles hold little memory.
+        young_threshold: allocations between young-generation collections. Raise it only if cycles hold little memory.
     """
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young_threshold or young, middle, _NEVER)
@@ -38,7 +38,8 @@ def freeze_imports() -> Iterator[None]:
     Importing PyTorch creates hundreds of thousands of objects that live until the process ends. Every full collection,
     including those at exit, would scan them. Use this only at the start of a command.
     """
-    enabled, modules = gc.isenabled(), len(sys.modules)
+    enabled = gc.isenabled()
+    modules = len(sys.modules)
     gc.disable()
     try:
         yield

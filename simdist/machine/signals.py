@@ -1,8 +1,9 @@
 """Graceful handling of Ctrl-C, SIGTERM and SIGHUP.
 
-The first signal is recorded as a request to stop, which stays pending until the command or Python call has ended. It
-raises KeyboardInterrupt at once, unless a run defers it to finish its step and save. A second signal is never deferred.
-Signals that are ignored at startup stay ignored, such as SIGHUP under nohup and SIGINT in a shell's background jobs.
+The first signal is recorded as a request to stop, which stays pending until the command or Python API call has ended.
+The signal raises KeyboardInterrupt at once, unless a run defers it to finish the current step and save a checkpoint. A
+second signal is never deferred. Signals that are ignored at startup stay ignored, such as SIGHUP under nohup and SIGINT
+in a shell's background jobs.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ DUPLICATE_SIGNAL_SECONDS = 0.1
 
 
 class _InterruptState(threading.local):
-    """The request to stop. Python runs signal handlers in the main thread, so other threads never see one.
+    """The pending request to stop. Python runs signal handlers in the main thread, so other threads see no request.
 
     Attributes:
         owns_process: whether the process runs a single command, so that a second signal may end it.
-        notify: while signals are deferred, the function that acknowledges one.
+        notify: the function to call with the name of a deferred signal, or None if signals are not deferred.
         received_at: the monotonic time of the latest signal in seconds, or None if there was none.
-        raised: whether a KeyboardInterrupt has been raised for it.
+        raised: whether a KeyboardInterrupt has been raised for the request.
     """
 
     def __init__(self) -> None:
@@ -56,9 +57,10 @@ def install_signal_handlers() -> None:
 
 @contextmanager
 def handle_signals() -> Iterator[None]:
-    """End the context with KeyboardInterrupt if a signal arrives in it, even if its body catches or defers the signal.
+    """Raise KeyboardInterrupt on exit if a signal arrived in the context, even if the body caught or deferred it.
 
-    The outermost context of a Python call replaces the program's handlers, and forgets the request when it ends.
+    In a Python API call, the outermost context temporarily replaces the program's signal handlers, and clears the
+    request to stop on exit.
     """
     with ExitStack() as restore:
         handlers = {number: signal.getsignal(number) for number in SIGNALS}
@@ -73,7 +75,7 @@ def handle_signals() -> Iterator[None]:
         try:
             yield
         except Exception as error:
-            # A loop that skips failed runs must stop too.
+            # Raise the interrupt instead, so that a loop that catches errors and skips failed runs stops too.
             raise_if_interrupted(f"interrupted; {error}")
             raise
         raise_if_interrupted()
@@ -88,7 +90,7 @@ def defer_signals(notify: Callable[[str], None] = lambda name: None) -> Iterator
 
 @contextmanager
 def allow_signals() -> Iterator[None]:
-    """Suspend :func:`defer_signals` for work that can take long and has nothing to save. A pending signal raises."""
+    """Suspend :func:`defer_signals` for long work with nothing to save. A pending signal raises KeyboardInterrupt."""
     with _set_deferral(None):
         raise_if_interrupted()
         yield
@@ -123,7 +125,7 @@ def ignore_signals() -> None:
 
 
 def discard_signal(number: int, frame: FrameType | None) -> None:
-    """A handler that does nothing. Unlike ``SIG_IGN``, the programs that this process starts do not inherit it."""
+    """A signal handler that does nothing. Unlike ``SIG_IGN``, it is not inherited by programs that this one starts."""
 
 
 def exit_immediately(status: int) -> NoReturn:

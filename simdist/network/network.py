@@ -27,14 +27,14 @@ Index: TypeAlias = "npt.NDArray[np.intp]"
 
 
 class _Routing(NamedTuple):
-    """What networks share if they differ only in the rates of their links."""
+    """The routes and route-derived caches shared by networks that differ only in link bandwidths."""
 
     finder: RouteFinder
     by_hosts: dict[tuple[str, str], Route]
     derived: dict[Hashable, Any]
 
 
-#: By all that decides the routes. A search over bandwidths builds many networks with the same ones.
+#: Recent routings, keyed by everything that determines the routes. A bandwidth search reuses them for many networks.
 _recent_routings = deque[tuple[object, _Routing]](maxlen=4)
 
 
@@ -179,7 +179,8 @@ class Network:
         self.first_window = settings.first_window
         self.parallel_connections = settings.parallel_connections or 1.0
         edges = tuple((one, other, link_of[one, other], data["latency"]) for one, other, data in graph.edges(data=True))
-        layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed  # a finder searches on demand
+        # A RouteFinder searches on demand and so changes its own state; each thread needs its own.
+        layout = threading.get_ident(), tuple(graph), edges, routing, ecmp_seed
         limits = self._overhead, settings.window, self.parallel_connections, type(settings).window_over
         key = layout, limits, self.hosts, self._inside.links, settings.host_latency
         shared = next((shared for known, shared in tuple(_recent_routings) if known == key), None)
@@ -220,9 +221,10 @@ class Network:
         """
         if self._routing != "shortest":
             return None
-        # A host can be another host's only neighbor. The flag separates that role from the host as its own site.
+        # Site indices by (node, is a neighbor), as a host can be both its own site and another host's only neighbor.
         numbers: dict[tuple[str, bool], int] = {}
-        rows, latencies = [], set()
+        rows = []
+        latencies = set()
         for host in dict.fromkeys(self.hosts):
             access = self._paths.find_access_link(host)
             if access is None:

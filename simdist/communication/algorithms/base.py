@@ -74,9 +74,9 @@ class Collectives(Settings, ABC):
 
     @property
     def meets(self) -> float | None:
-        """None if point-to-point sends start at once; else the assumed skew between workers' starts, in seconds.
+        """The assumed skew between the workers' start times in seconds, or None if sends start at once.
 
-        In the second case, a send waits until the matching receive is posted
+        If it is not None, a point-to-point send waits until the matching receive is posted
         (:mod:`simdist.timing.collectives.rendezvous`). Workers that start within the skew count as simultaneous.
         """
         return None
@@ -172,7 +172,8 @@ def validate_custom_plan(plan: Plan, op: str, payload_bytes: int, members: int, 
                 if not ((size >= 0) & (source >= 0) & (target >= 0) & (target < members)).all():
                     raise ValueError("a move has a negative size or an invalid rank")
                 np.add.at(moved, source, size)
-        name, reported = plan.name, list(plan.sent(op, payload_bytes, members, root))
+        name = plan.name
+        reported = list(plan.sent(op, payload_bytes, members, root))
     except Exception as error:  # User code can raise anything.
         raise InputError(
             f"{got}: {type(error).__name__}: {error}; expected a name, a tuple of phases, and the bytes sent by each "
