@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 #: Matches ``AsyncRuntime(all_tasks, max_concurrent_tasks=3)`` in microsoft/dion 0a059a4, dion/dion.py.
 MAX_CONCURRENT_BATCHES = 3
-#: A smaller share of labeled micro-batches is rounding error.
+#: If the fraction of micro-batches with labels is below this, it is rounding error and none has labels.
 _MIN_SHARE = 1e-6
 #: Optional training features that :meth:`Replica.train` supports (see ``Schedule.trains``).
 TRAINING_FEATURES = frozenset(
@@ -78,7 +78,7 @@ class Replica(ReplicaEvaluation):
 
     Args:
         job: The training job. The workers passed to the methods must have axes of the sizes in ``job.mesh``.
-        passes: The forward and backward passes, in place of those of FSDP, unless the job is a pipeline stage.
+        passes: Custom forward and backward passes that replace FSDP's. Ignored if the job is a pipeline stage.
     """
 
     def __init__(self, job: Job, passes: PartialPasses | None = None) -> None:
@@ -92,13 +92,13 @@ class Replica(ReplicaEvaluation):
         self.constants = job.task.constants()
         #: Trainable parameters that forward also modifies in place, such as a clamped temperature.
         self.bounded = tuple(p for p in self.layout.moving if p.name in job.task.buffers())
-        #: The full initial parameters, which the workers of a process share until the first of them trains.
+        #: The full initial parameters. The workers of a process share this copy, and the first step frees it.
         self._initial: Values | None = None
         self.donation: Donation | None = None
         self._stage_passes = passes if job.stage is None else StagePasses(job, self.layout, job.stage)
 
     def with_transform(self, transform: GradientTransform) -> Replica:
-        """Return a replica that applies ``transform`` before the job's own. It is cheap enough to make in each step."""
+        """Return a shallow copy of the replica that applies ``transform`` before the job's gradient transforms."""
         self._initial = None
         other = copy(self)
         other.job = self.job.add_transform(transform, first=True)
@@ -140,9 +140,9 @@ class Replica(ReplicaEvaluation):
 
         Args:
             hook: Corrects the clipped gradients before the optimizer receives them.
-            data_shard: The data to train on, by default the worker's own.
+            data_shard: Index of the data shard to train on, or None for the worker's own data.
             pipeline: The options of a job that is one stage of a pipeline. Only the last stage reports a loss.
-            gradient: Derives the gradient from further passes, in place of the job's own rules.
+            gradient: A rule that derives the gradient from further passes, as SAM does. It replaces the job's rules.
         """
         state, gradients = await self.compute_gradients(worker, state, step, data_shard, pipeline, gradient)
         gradients = gradients._replace(is_separable=gradient is None and self.job.gradient_rule is None)
@@ -157,7 +157,7 @@ class Replica(ReplicaEvaluation):
         pipeline: PipelineStep | None = None,
         gradient: GradientRule | None = None,
     ) -> tuple[WorkerState, StepGradients]:
-        """Run the passes, reductions and transforms of :meth:`train`; return the state after them and the gradients."""
+        """Run the first half of :meth:`train`: forward, backward, gradient reduction and gradient transforms."""
         self._initial = None  # frees a full copy of the parameters before the passes
         transforms = self.job.transforms
         before = state.buffers
@@ -176,7 +176,7 @@ class Replica(ReplicaEvaluation):
 
         async def rerun(transform: GradientTransform) -> Values:
             other = self.with_transform(transform)
-            other.reduction = Reduction(self.layout)  # compressors and attacks are for gradients
+            other.reduction = Reduction(self.layout)  # compressors and attacks must not alter Hessian products
             return (await other._run_passes(worker, state._replace(buffers=before), step, data_shard))[1]
 
         if rules := [gradient] if gradient else [one for one in transforms if isinstance(one, GradientRule)]:
@@ -197,13 +197,16 @@ class Replica(ReplicaEvaluation):
         hook: GradientHook | None = None,
         pipeline: PipelineStep | None = None,
     ) -> tuple[WorkerState, Report]:
-        """Clip, update and average as :meth:`train` does. This empties ``gradients``, to free their memory early."""
+        """Run the second half of :meth:`train`: clipping, the optimizer update and weight averaging.
+
+        This empties ``gradients``, to free their memory early.
+        """
         job = self.job
         memories = state.memories
         reduced = dict(gradients.shards)
         gradients.shards.clear()
         self._initial = None
-        # Stages that do not update at the same time cannot share a norm.
+        # Pipeline stages that update at different times cannot compute a common gradient norm.
         updater = worker if pipeline is None or pipeline.flushes else worker.without_stages()
         norm = None
         if job.clip_grad_norm is not None:
@@ -221,7 +224,7 @@ class Replica(ReplicaEvaluation):
         mesh = worker.mesh.measuring()
         loss_axis = mesh.workers if job.uniform or job.mesh.replicas > 1 else mesh.shards
         mean = [worker.ops.realize(await loss_axis.mean(loss)) for loss in gradients.losses]
-        # Deferred gradients keep the gathered parameters alive, and the update is when memory peaks.
+        # A deferred loss keeps the gathered parameters alive, so drop it before the update, where memory peaks.
         gradients.losses.clear()
         loss, reached = summarize_losses(job, mean)
         if gradients.is_separable and hook is None:
@@ -254,7 +257,7 @@ class Replica(ReplicaEvaluation):
     async def _run_stage(
         self, worker: Worker, state: WorkerState, step: int, data_shard: int | None, pipeline: PipelineStep | None
     ) -> tuple[WorkerState, Values, list[Any]]:
-        """Like :meth:`_run_passes`, for passes such as a stage's, whose gradients are reduced after the last one."""
+        """Like :meth:`_run_passes`, for pipeline stages and custom passes, which reduce after the last backward."""
         assert self._stage_passes is not None
         for transform in self.job.transforms:
             await transform.simulate(worker, self.layout)
@@ -286,7 +289,13 @@ class Replica(ReplicaEvaluation):
     async def forward(
         self, worker: Worker, local: Values, scales: CostScales | None = None, resident: Values | None = None
     ) -> Values:
-        """Simulate forward, and return the full parameters in the compute dtype, gathering them unless ``resident``."""
+        """Record the all-gathers and compute cost of forward, and return the full parameters in the compute dtype.
+
+        Args:
+            local: This worker's parameter shards, by name.
+            scales: Factors on each FSDP unit's FLOPs for this micro-batch.
+            resident: Full parameters that are still gathered from an earlier micro-batch, if any.
+        """
         full = dict(resident or {})
         for segment in self.layout.passes.forward:
             for unit in segment.gathers if resident is None else ():
@@ -315,7 +324,8 @@ class Replica(ReplicaEvaluation):
     ) -> tuple[Values, CompressionStates]:
         """Simulate backward unit by unit, reducing each unit's ``packed`` gradients as soon as they are complete.
 
-        Without ``computes``, only reduce them.
+        Returns the reduced gradient shards and the compressors' new states. If ``computes`` is False, only the
+        reductions are issued, without all-gathers or compute cost.
         """
         reduced: Values = {}
         new: CompressionStates = {}
@@ -396,7 +406,7 @@ class _StepPasses:
         self._is_regular = is_built_in(replica) and replica.job.task.scale_costs is None
 
     async def run(self) -> list[Any]:
-        """Run every round of micro-batches that ends in a reduction, and return the deferred loss of each."""
+        """Run all micro-batches, and return one deferred loss for each gradient reduction of the step."""
         job = self._replica.job
         return await repeat_each(
             self._worker,
@@ -467,7 +477,13 @@ async def update_stacks(
     donation: Donation | None,
     closure: Closure | None,
 ) -> tuple[list[Tensor], list[Any]]:
-    """Return the new parameters and optimizer states, given the gradients ``reduced``, which this empties."""
+    """Return the updated parameter stacks and optimizer states.
+
+    Args:
+        reduced: The reduced gradient shards, by name. The dict is emptied to free their memory early.
+        reached: Whether each parameter got a gradient. Empty if the task does not track this.
+        donation: The engine's permission to update ``state`` in place, if any.
+    """
     stacked = layout._move_to_stacks(reduced)
 
     def named(a: Assignment) -> Worker:
@@ -491,10 +507,11 @@ async def update_stacks(
 
 
 def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, Values]:
-    """Return the mean loss of the micro-batches with labels, if any, and whether each parameter got a gradient.
+    """Return the mean loss of the labeled micro-batches (None if there are none), and which parameters were used.
 
     Args:
-        means: For each gradient reduction of the step, the workers' mean loss or loss vector.
+        means: For each gradient reduction of the step, the mean over workers of the loss, or of the loss vector that
+            :class:`Objective` describes under ``tracked_params``.
     """
     losses = [x[..., 0] for x in means] if job.told else list(means)
     loss = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
@@ -503,7 +520,7 @@ def summarize_losses(job: Job, means: Sequence[Tensor]) -> tuple[Tensor | None, 
     end = 1 + len(job.told)
     usage = torch.stack([x[..., 1:end] for x in means]).sum(0)
     reached = dict(zip(job.told, (usage > 0).unbind(-1), strict=True))
-    # The count is absent in plans, and in the messages of older checkpoints.
+    # Plans and the messages saved in older checkpoints lack the count of unlabeled micro-batches.
     unlabeled = torch.cat([x[..., end:] for x in means], -1).sum(-1)
     if unlabeled.is_meta or not unlabeled.any():
         return loss, reached
@@ -546,7 +563,7 @@ class StepClosure:
 
     Args:
         params: The worker's parameter stacks.
-        losses: Its possibly deferred loss for each gradient reduction.
+        losses: The worker's loss for each gradient reduction, possibly as a deferred value.
         rerun: Repeats the step's passes with a transform, and returns the mean gradient shards.
     """
 

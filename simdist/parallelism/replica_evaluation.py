@@ -1,4 +1,4 @@
-"""The model that a replica evaluates: its weight average and, at no cost, its loss, full parameters and memory."""
+"""Evaluation of a replica: weight averages, validation loss, full parameters and the size of its state."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ReplicaEvaluation:
         self.aggregation = job.compressions.replicas
 
     async def combine_buffers(self, worker: Worker, buffers: Values) -> Values:
-        """Return the mean of the replicas' buffers, or their median if a robust aggregator guards the parameters."""
+        """Return the mean of the replicas' buffers, or their median if the run uses a robust aggregator."""
         return await average_buffers(worker, buffers, robust=isinstance(self.aggregation, RobustAggregator))
 
     @uniform
@@ -71,7 +71,7 @@ class ReplicaEvaluation:
         return {"val_loss": losses.mean(-1)}
 
     async def _evaluate_stages(self, worker: Worker, stage: StageTask, params: Values, buffers: Values) -> Report:
-        """Return the validation metrics of the assembled model, without codecs. The stages share the batches."""
+        """Return the validation metrics of the whole model, without codecs. Each stage evaluates some batches."""
         task = stage.split.whole
         mesh = worker.mesh.measuring()
         if any(x.is_meta for x in params.values()):
@@ -92,7 +92,7 @@ class ReplicaEvaluation:
     async def losses(self, worker: Worker, mean: Values, state: WorkerState) -> Report:
         """Return the validation loss of the replicas' mean parameters, the mean of each replica's own loss, or both.
 
-        ``job.judges`` selects which.
+        ``job.judges`` (the setting ``evaluation.of``) selects which losses are reported.
 
         Args:
             worker: A worker on the full mesh.
@@ -131,7 +131,7 @@ class ReplicaEvaluation:
         """Return this worker's shards to evaluate: the moving average if kept, else the optimizer's eval weights."""
         return self.local(state, state.averages or self.evaluated(worker, state))
 
-    judged = get_eval_shards  # the released name
+    judged = get_eval_shards  # an alias for compatibility with earlier releases
 
     def evaluated(self, worker: Worker, state: WorkerState) -> list[Tensor]:
         """Return the stacked shards that the optimizers offer for evaluation, usually the parameters themselves."""
@@ -179,10 +179,11 @@ class ReplicaEvaluation:
         return self.update_average(worker, state, state.averages, step)
 
     def update_average(self, worker: Worker, state: WorkerState, previous: list[Tensor], step: int) -> WorkerState:
-        """Return ``state`` with the average of its parameters after ``step`` and the average ``previous`` before it.
+        """Return ``state`` with a weight average that combines ``previous`` and the parameters after ``step``.
 
-        :meth:`train` does this and records the cost. A schedule that then changes the parameters calls it again with
-        the same ``previous``, so that the average includes the synchronized parameters instead.
+        :meth:`train` already updates the average and records the cost. A schedule that changes the parameters
+        afterwards calls this method with the average from before the step, so that the synchronized parameters are
+        averaged instead.
         """
         job = self.job
         if job.ema is not None:

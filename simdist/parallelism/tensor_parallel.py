@@ -1,8 +1,9 @@
 """The collectives on the mesh axis ``tensor``, for plans of a model that is split as in :class:`TensorSplit`.
 
 A worker's part of the model is an ordinary task, which is sharded, reduced and updated like any other. This module adds
-the communication within its group. Activations are sent unencoded, in the dtype of the passes. A segment's collectives
-are recorded after its computation; they block, so their order within the segment does not change its duration.
+the communication within the tensor-parallel group. Activations are sent unencoded, in the compute dtype. The
+collectives of a segment (an uninterrupted piece of an FSDP unit's pass) are recorded after its computation. They block,
+so their position within the segment does not change its duration.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ async def exchange_activations(worker: Worker, job: Job, segment: SegmentPass) -
 
 
 async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPass) -> None:
-    """Issue those of a segment's backward pass, including the ones that it recomputes."""
+    """Issue the tensor- and expert-parallel collectives of a segment's backward pass and its recomputation."""
     await expert_parallel.exchange_token_grads(job, segment)
     for collectives in reversed(_list_collectives(job, segment)):
         recomputed = collectives.recomputed.get(job.activation_checkpointing, ())
@@ -43,7 +44,7 @@ async def exchange_activation_grads(worker: Worker, job: Job, segment: SegmentPa
 
 
 async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
-    """All-reduce the gradients of the norms that each worker applies to its own part, before a unit's reductions."""
+    """All-reduce a unit's gradients of the normalization layers that each worker applies to only some activations."""
     if job.task.tensor_split is None:
         return
     numel = sum(prod(piece.shape) for piece in unit.pieces if piece.name in job.task.tensor_split.partial_gradients)
@@ -52,13 +53,13 @@ async def sum_partial_gradients(job: Job, unit: UnitLayout) -> None:
 
 
 async def sum_squared_norm(job: Job) -> None:
-    """All-reduce the squared gradient norm, of which each worker has the terms of its own slices."""
+    """All-reduce the squared gradient norm over the tensor-parallel group, whose workers each hold a partial sum."""
     if job.task.tensor_split is not None:
         await _issue(job, "grad_clip", "norms", [TensorCollective("all_reduce", "total", 1, torch.float32)])
 
 
 def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives]:
-    """Return the entries for the whole model's segments that a segment of the job, or of its stage, covers."""
+    """Return the collectives of a segment. That of a pipeline stage may cover several segments of the model."""
     if job.task.tensor_split is None or segment.stretch is None:
         return []
     covered = [segment.stretch] if job.stage is None else job.stage.segments[segment.stretch]
@@ -66,7 +67,7 @@ def _list_collectives(job: Job, segment: SegmentPass) -> list[SegmentCollectives
 
 
 async def _repeat_elementwise(worker: Worker, job: Job, purpose: str, segment: SegmentPass, elements: float) -> None:
-    """Simulate the time of reading or writing ``elements`` activations in work that the whole group repeats."""
+    """Simulate elementwise work on ``elements`` activations that every tensor-parallel worker repeats."""
     if elements:
         nbytes = elements * getattr(torch, job.computes_in).itemsize
         await worker.labelled(purpose, segment.unit.name).compute(
@@ -79,7 +80,7 @@ async def _issue(job: Job, purpose: str, unit: str, collectives: Iterable[Tensor
     size = job.task.tensor_split.size
     for op, part, numel, own_dtype in collectives:
         dtype: torch.dtype = own_dtype or getattr(torch, job.computes_in)
-        # All ranks of a group send the same shapes, so rank 0 stands for each of them.
+        # All ranks of a group send the same shapes, so rank 0 represents all of them.
         axis = Axis.from_rank(
             "tensor", size, 0, cached_label(purpose, f"{unit}:{part}", "packed", expert_parallel.CODEC_NAMES[dtype])
         )

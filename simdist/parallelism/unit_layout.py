@@ -22,12 +22,12 @@ class Piece:
     Attributes:
         shape: The parameter's shape with the sharded dimension moved to the front, as in its shards.
         rows: Rows per shard, including padding.
-        synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes them itself.
+        synced: Whether the gradient is all-reduced over replicas. False if the optimizer synchronizes replicas.
         wire: Payload kind that selects the codec, if the parameter is sent separately from the rest of its unit.
         trained: Whether the parameter requires a gradient.
         reached: Whether the loss ever depends on the parameter.
         dim: The position of the sharded dimension in the model's parameter.
-        _placement: How tensor and expert parallelism divide that parameter, of which this is then one part.
+        _placement: How tensor and expert parallelism divide the parameter. ``shape`` is then that of one part.
         role: The role that selects the parameter's optimizer and compressor.
     """
 
@@ -48,7 +48,7 @@ class Piece:
         return self._placement
 
     def __hash__(self) -> int:
-        return hash(self.name)  # buffers are keys of dicts in every step
+        return hash(self.name)  # cheap, because every step uses tuples of pieces as dict keys
 
     @property
     def full_shape(self) -> tuple[int, ...]:
@@ -70,7 +70,7 @@ class Piece:
         return mesh.shards // self.placement.experts
 
     def _get_shard_axis(self, worker: Worker) -> Axis:
-        """Return the axis of those workers."""
+        """Return the mesh axis over which the parameter is sharded."""
         return self.placement.restrict_worker(worker).mesh.shards
 
     def chunks(self, x: Tensor, shards: int) -> Tensor:
@@ -85,14 +85,14 @@ class Piece:
         return chunks
 
     def _select_chunk(self, x: Tensor, index: int) -> Tensor:
-        """Return one of :meth:`chunks`. Padding all of ``x`` for every worker would fragment the heap."""
+        """Return chunk ``index`` of :meth:`chunks` without padding all of ``x``, which would fragment the heap."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         chunk = flat[..., index * self.size : (index + 1) * self.size]
         missing = self.size - chunk.shape[-1]
         return torch.nn.functional.pad(chunk, (0, missing)) if missing else chunk
 
     def write_chunks(self, x: Tensor, out: Tensor, add: bool = False) -> None:
-        """Write or ``add`` the result of :meth:`chunks` to ``out``, without a padded copy in between."""
+        """Copy or add ``chunks(x)`` to ``out`` of shape ``[..., shards, size]``, without a padded temporary."""
         flat = x.movedim(self.dim - len(self.shape), -len(self.shape)).flatten(-len(self.shape))
         full, rest = divmod(flat.shape[-1], self.size or 1)
         write, flat = (Tensor.add_, flat.to(out.dtype)) if add else (Tensor.copy_, flat)
@@ -114,7 +114,7 @@ class Piece:
         return x.movedim(0, source.dim).movedim(self.dim, 0)
 
     def local(self, chunk: Tensor) -> Tensor:
-        """Reshape a flat chunk ``[..., shard_numel]`` to the shard shape ``[..., rows, *shape[1:]]``."""
+        """Reshape a flat chunk ``[..., size]`` to the shard shape ``[..., rows, *shape[1:]]``."""
         rows: Tensor = chunk.unflatten(-1, (self.rows, *self.shape[1:]))
         return rows
 
@@ -129,7 +129,7 @@ class Piece:
         return torch.where(real.reshape(*real.shape, *(1 for _ in self.shape[1:])), x, 0)
 
 
-# For earlier releases, compat/legacy_mixins.py wraps the constructor.
+# compat/legacy_mixins.py wraps the constructor to support code written for earlier releases.
 @dataclass(frozen=True)
 class UnitLayout:
     """The layout of one FSDP unit, a group of parameters that are gathered and reduced together.

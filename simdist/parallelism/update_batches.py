@@ -1,7 +1,8 @@
 """How many parameters of a stack an optimizer must update at once, which limits its overlap with the backward pass.
 
-A class that is built in, or that sets ``count_smallest_batch`` or ``elementwise`` itself, has declared this. Any other
-class may have changed what its base declared, so trial updates verify the number that it inherits.
+The number is trusted for built-in optimizers, and for classes that set ``count_smallest_batch`` or ``elementwise``
+themselves. Any other subclass may have changed the update that its base class describes, so the inherited number is
+verified by trials: updates of a small stack of random matrices.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from simdist.settings import declares
 from simdist.workloads.user_objects.object_graph import ObjectGraph
 from simdist.workloads.user_objects.object_state import Backup
 
-#: Returns whether a property holds for the batches of so many entries of a trial's stack.
+#: Given a trial and a batch size, returns whether the trial's stack can be updated in batches of that size.
 BatchTest: TypeAlias = Callable[[Trial, int], bool]
 
 
@@ -30,7 +31,7 @@ class SmallestBatch(NamedTuple):
     """The fewest parameters of a stack that can be updated on their own.
 
     Attributes:
-        obstacle: why trial updates did not confirm the smaller number that the optimizer gives, if so.
+        obstacle: why the optimizer's own, smaller number was rejected, or None if it was accepted.
     """
 
     parameters: int
@@ -43,7 +44,7 @@ def are_independent(trial: Trial, size: int) -> bool:
     whole = trial.run().updates
     for number, first in enumerate(range(0, len(names), size)):
         batch = slice(first, first + size)
-        # Larger values move a maximum over the stack, and smaller ones a minimum.
+        # Alternate the factor: scaling up changes a maximum over the stack, and scaling down changes a minimum.
         disturb = partial(_disturb_others, names[batch], 1 / 64 if number % 2 else 64)
         if not are_same_updates(whole[batch], trial._replace(alter=disturb).run().updates[batch]):
             return False
@@ -51,14 +52,15 @@ def are_independent(trial: Trial, size: int) -> bool:
 
 
 def _disturb_others(kept: Collection[str], factor: float, name: str, x: Tensor) -> Tensor:
-    """Change the signs, the size and the singular values of an entry that is not ``kept``."""
+    """Return ``x`` if ``name`` is in ``kept``, else a tensor with other signs, scale and singular values."""
     return x if name in kept else factor * x.flip(-1) / torch.arange(1, x.shape[-1] + 1)
 
 
 def are_divisible(trial: Trial, size: int) -> bool:
-    """Return whether batches of ``size`` entries are independent, and get the same updates as stacks of their own.
+    """Return whether each batch of ``size`` entries is independent, and gets the same update as a separate stack.
 
-    This also rules out random draws for the whole stack, and any use of its length or of a position in it.
+    Unlike :func:`are_independent`, this also rejects optimizers that draw random numbers for the whole stack, or that
+    use the stack's length or an entry's position.
     """
     stack = trial.stack
     whole = trial.run().updates
@@ -70,7 +72,7 @@ def are_divisible(trial: Trial, size: int) -> bool:
 
 
 def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> SmallestBatch:
-    """Return the smallest batch that the optimizer declares, or that it inherits and for which ``test`` holds."""
+    """Return the optimizer's smallest batch. If that is inherited and ``test`` fails, return the whole stack."""
     count = a.count_smallest_batch()
     if count >= len(a.parameters) or declares(a.rule, "count_smallest_batch") or declares(a.rule, "elementwise"):
         return SmallestBatch(count)
@@ -85,14 +87,14 @@ def find_smallest_batch(a: Assignment, test: BatchTest = are_independent) -> Sma
 
 @lru_cache(maxsize=256)
 def try_small_version(rule: Rule, stack: Stack, size: int, test: BatchTest) -> bool | None:
-    """Return ``test`` of a small version of the optimizer and the stack, or None if no such version runs."""
+    """Return the result of ``test`` on a scaled-down optimizer and stack, or None if no such version runs."""
     with preserve_rule(rule):
         return run_first_possible(rule, stack, lambda trial: test(trial, size))
 
 
 @contextmanager
 def preserve_rule(rule: Rule) -> Iterator[None]:
-    """Undo what trials do to the counters, caches and generators that an optimizer keeps outside its state."""
+    """On exit, restore the counters, caches and generators that an optimizer keeps outside its state."""
     with isolate_trials():
         backup = Backup(list(ObjectGraph([rule]).objects.values()))
         try:

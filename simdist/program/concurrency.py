@@ -24,9 +24,9 @@ async def together(*programs: Coroutine[Any, Any, Any], at_once: int | None = No
 
 
 async def together_in_exchanges(*programs: Coroutine[Any, Any, Any]) -> list[Any]:
-    """Like :func:`together`, but a collective over replicas waits until all coroutines have reached one or finished.
+    """Like :func:`together`, but delay collectives over replicas until every coroutine is at one or has finished.
 
-    All independent messages then cross between the replicas at once, however much local work precedes each.
+    Independent messages between replicas are then sent at the same time, however much local work precedes each of them.
     """
     return await _interleave(programs, None, _select_local_first)
 

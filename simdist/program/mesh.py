@@ -34,7 +34,8 @@ class Axis:
     """One worker's view of a mesh axis, with the collectives of its process group.
 
     ``worker.mesh.replicas``, ``worker.mesh.shards`` and a compressor's ``link.axis`` are axes. In each collective,
-    ``wire`` is the kind of payload, which selects the codec ``wire.KIND``, and ``part`` extends its name in the ledger.
+    ``wire`` is the kind of payload, which selects the scenario's codec ``wire.KIND``, and ``part`` is a suffix for the
+    tensor's name in the ledger (the table of all communication).
 
     Attributes:
         name: The name of the axis, such as ``replicas``, or of a subgroup.
@@ -56,7 +57,7 @@ class Axis:
 
     @property
     def one_hop(self) -> bool:
-        """Whether both ranks should receive each other's whole payload, instead of returning parts of the mean."""
+        """Whether the axis has two replicas that average by exchanging whole payloads (``mesh.one_hop``)."""
         return takes_one_hop(self, self.label)
 
     def _label(self, part: str, wire: Wire | None) -> Label:
@@ -114,7 +115,7 @@ class Axis:
     async def reduce_scatter(
         self, x: Any, dim: int, *, mean: bool = False, part: str = "", wire: Wire | None = None
     ) -> Any:
-        """Sum or average ``x`` over the group and return this rank's chunk of ``size`` equal chunks along ``dim``."""
+        """Sum or average ``x`` over the group, split the result evenly along ``dim`` and return this rank's chunk."""
         if self.size == 1:
             return x
         return await issue_request(self.reduce_scatter_request(x, dim, mean=mean, part=part, wire=wire))

@@ -48,8 +48,8 @@ def parse_axis(name: str) -> tuple[str, tuple[int, ...] | None]:
 class MeshShape:
     """The shape of a mesh of ``replicas`` x ``stages`` x ``shards`` x ``tensor`` workers.
 
-    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``. Each run of
-    ``experts`` consecutive shards divides the experts of a model.
+    Slice t of shard f of stage s in replica r is worker ``((r * stages + s) * shards + f) * tensor + t``. The experts
+    of a model are divided within each group of ``experts`` consecutive shards.
     """
 
     replicas: int
@@ -76,7 +76,7 @@ class MeshShape:
 
     @property
     def split_axes(self) -> tuple[str, ...]:
-        """The axes that tensor and expert parallelism add to those of workers in lockstep."""
+        """The extra axes on which collectives run under tensor or expert parallelism."""
         tensor = ("stage_workers", "tensor") if self.tensor > 1 else ()
         return (*tensor, "expert_shards", "experts") if self.experts > 1 else tensor
 

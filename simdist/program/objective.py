@@ -18,8 +18,8 @@ from torch import Tensor
 Params: TypeAlias = "dict[str, Tensor]"
 
 
-#: The loss of a batch without labels. It adds nothing to a sum, and its sign, which survives scaling and casts,
-#: distinguishes it from a perfect prediction.
+#: The loss of a batch without labels. Negative zero adds nothing to a sum, and its sign, which survives scaling and
+#: casts, distinguishes it from the loss of a perfect prediction.
 UNLABELED_LOSS = -0.0
 
 
@@ -80,7 +80,7 @@ StackedLossFn: TypeAlias = Callable[[Params, "tuple[Tensor, ...]"], Tensor]
 class Objective:
     """A specification of the loss to differentiate: the mean over a worker's micro-batches in one step.
 
-    If it covers only some of the micro-batches, it is their contribution to that mean.
+    An objective that covers only some of the micro-batches is their contribution to that mean.
 
     Attributes:
         run: The forward pass. Must not modify its arguments.
@@ -100,7 +100,8 @@ class Objective:
         differentiate: A custom forward and backward pass, as used for user modules. If None, the engine differentiates
             ``run``.
         stacked_loss: A faster equivalent of ``torch.func.vmap`` over ``run``, for engines that stack workers, or None.
-        counts_unlabeled: Whether the vector of ``tracked_params`` ends with the number of micro-batches without labels.
+        counts_unlabeled: Whether the loss vector (see ``tracked_params``) ends with the number of unlabeled
+            micro-batches.
     """
 
     run: ForwardFn
@@ -123,7 +124,7 @@ class Objective:
         return self.trained is None or name in self.trained
 
     def override(self, **fields: Any) -> Objective:
-        """Return a copy with other ``fields``, which engines evaluate one worker at a time."""
+        """Return a copy with ``fields`` replaced. Engines evaluate the copy one worker at a time."""
         return replace(self, joins=False, vectorises=False, stacked_loss=None, **fields)
 
 

@@ -1,7 +1,8 @@
 """Work that a worker offers to its engine, which may do it once, or in one batch, for many workers.
 
-An offer is not a request: it takes no simulated time and is not recorded. If the engine declines it, the worker does
-the work itself. Only workers that do not run in lockstep make offers, because lockstep engines already share such work.
+Unlike a request, such as a collective, an offer takes no simulated time and is not recorded. If the engine declines it,
+the worker does the work itself. Only workers that do not run in lockstep make offers, because lockstep engines already
+share such work.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ class GradientCall(Offer):
 
 @dataclass(frozen=True, eq=False)
 class StepCall(GradientCall):
-    """The step ``train(worker, state, step)`` of a replica with one worker, whose only pass is that of ``objective``.
+    """The training step ``train(worker, state, step)`` of a single-worker replica, with one pass of ``objective``.
 
-    Scalar tensors in ``state`` must be equal on all workers that offer the same step. A worker offers at most one.
+    Scalar tensors in ``state`` must be equal on all workers that offer the same step. A worker offers at most one step.
     The parameters come from ``state``; only the shapes and dtypes of ``params`` matter.
     """
 
@@ -54,7 +55,7 @@ class StepCall(GradientCall):
 
 
 class StepResult(NamedTuple):
-    """What the ``train`` of a :class:`StepCall` returned, and the computations that it requested."""
+    """The state and report of a :class:`StepCall`, and the compute requests that the step issued."""
 
     state: Any
     report: dict[str, Any]
@@ -62,7 +63,7 @@ class StepResult(NamedTuple):
 
 
 async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
-    """Return the state and report of a step that the engine ran with other workers', or None if it declines."""
+    """Offer a step for batching with other workers; return its state and report, or None if the engine declines."""
     if (answer := await issue_offer(call)) is None:
         return None
     state, report, waves = answer[0]
@@ -74,9 +75,10 @@ async def offer_step(call: StepCall) -> tuple[Any, dict[str, Any]] | None:
 def uniform(function: AsyncFn) -> AsyncFn:
     """Mark an async function that issues the same requests on all workers whose arguments have the same shapes.
 
-    A dry run then executes it once and reuses its requests and its result for the other workers. The function must
-    have a parameter ``worker`` and no side effects. A call is not shared if it reads the worker's index or ranks, sends
-    or receives a message, or has an argument other than ``self`` that is not made of tensors and plain values.
+    A dry run (on meta tensors) then executes the function once and reuses its requests and result for the other
+    workers. The function must have a parameter ``worker`` and no side effects. A call is not shared if it reads the
+    worker's index or ranks, sends or receives a message, or has an argument other than ``self`` that is not made of
+    tensors and plain values.
     """
     names = list(inspect.signature(function).parameters)
     position = names.index("worker")

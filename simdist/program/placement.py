@@ -1,4 +1,4 @@
-"""The part of a parameter that one worker of a plan gets under tensor and expert parallelism, before FSDP shards it."""
+"""The division of a parameter by tensor and expert parallelism in ``simdist plan``, before FSDP shards it."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from simdist.program.worker import Worker
 
 
 class Placement(NamedTuple):
-    """The division of a model's parameter among workers that never gather it.
+    """The division of a parameter into parts that, unlike FSDP shards, are never gathered for forward.
 
-    All ranks of a group send the same shapes, and a plan has no values, so rank 0 stands for each of them.
+    All ranks of a group send the same shapes, and a plan has no values, so rank 0 represents all of them.
 
     Attributes:
         tensor: The number of slices on the axis ``tensor``.
@@ -25,19 +25,19 @@ class Placement(NamedTuple):
     experts: int = 1
 
     def join_slices(self, shape: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the shape of all tensor-parallel slices together, given that of one."""
+        """Return the shape of the concatenated tensor-parallel slices, given the shape of one slice."""
         return tuple(n * self.tensor if dim == self.tensor_dim else n for dim, n in enumerate(shape, -len(shape)))
 
     def make_tensor_axis(self, worker: Worker) -> Axis:
-        """Return the axis of the slices, with the label of ``worker``."""
+        """Return the tensor-parallel axis, whose transfers are logged under the label of ``worker``."""
         return Axis.from_rank("tensor", self.tensor, 0, worker.mesh.workers.label)
 
     def restrict_mesh(self, mesh: MeshShape) -> MeshShape:
-        """Return the replicas and shards that have the same part of the parameter."""
+        """Return the shape of the submesh whose workers replicate and shard the same part of the parameter."""
         return mesh if self.experts == 1 else MeshShape(mesh.replicas, mesh.shards // self.experts)
 
     def restrict_worker(self, worker: Worker) -> Worker:
-        """Return a handle whose shards are those of :meth:`restrict_mesh`."""
+        """Return a copy of ``worker`` whose shard axis spans only the shards of :meth:`restrict_mesh`."""
         if self.experts == 1:
             return worker
         shards = worker.mesh.shards

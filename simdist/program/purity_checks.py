@@ -27,8 +27,8 @@ _is_concurrent = ContextVar("is_concurrent", default=False)
 def isolate_inputs(method: object, inputs: T) -> tuple[T, Any]:
     """Return the inputs to pass to an optimizer or compressor, and the tensors that it must leave unchanged.
 
-    Unless a class declares ``leaves_inputs_unchanged``, it gets copies, which it may modify in place: other workers,
-    moving averages and checkpoints still read the originals.
+    Unless the method's class declares ``leaves_inputs_unchanged``, the method gets copies that it may modify in place,
+    because other workers, moving averages and checkpoints still read the originals.
     """
     if declares(method, "leaves_inputs_unchanged"):
         return inputs, inputs
@@ -51,7 +51,7 @@ def _clone(value: Any) -> Any:
 
 
 def skip_purity_checks() -> None:
-    """Skip the checks in this thread, because others may change its inputs or use torch's global RNG meanwhile."""
+    """Disable the checks in this thread, for when other threads may modify its inputs or use torch's global RNG."""
     _is_concurrent.set(True)
 
 

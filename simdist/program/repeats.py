@@ -1,4 +1,4 @@
-"""Loops whose iterations issue the same requests, of which a dry run executes only the first few."""
+"""Loops whose iterations issue the same requests, so that a dry run (on meta tensors) can skip most of them."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: Real tensors up to this size, such as step counters, are compared by value. Larger ones prevent sharing.
+#: Non-meta tensors with at most this many elements, such as step counters, are compared by value. A state with a larger
+#: one cannot be summarized, so its results are never reused.
 MAX_COMPARED_ELEMENTS = 256
 _PLAIN_TYPES = frozenset({bool, int, float, str, type(None), torch.dtype, torch.Size})
 
 
 class NotComparableError(Exception):
-    """Raised for a value that may affect a call through more than its summary."""
+    """Raised for a value that cannot be summarized: a large non-meta tensor, or an object of an unknown type."""
 
 
 def summarize_shapes(value: Any, values: list[Hashable]) -> Hashable:
@@ -50,7 +51,7 @@ def summarize_state(state: Any) -> Hashable | None:
     """Return a key that is equal for states that a dry run cannot tell apart, or None if there is no such key."""
     values: list[Hashable] = []
     try:
-        with torch._C.DisableTorchFunction():  # a dry run's mode would take this for a read by the program
+        with torch._C.DisableTorchFunction():  # a dry run would otherwise count this as a read by the program
             return summarize_shapes(state, values), tuple(values)
     except NotComparableError:
         return None
@@ -63,11 +64,11 @@ class _IterationStart(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class RepeatOffer(Offer):
-    """The offer to record a loop's latest iteration ``count`` more times. An engine that does so answers ``(True,)``.
+    """An offer to record a loop's latest iteration ``count`` more times. An engine accepts with ``(True,)``.
 
     Attributes:
-        state: The summary of what the next iteration gets from the earlier ones.
-        starts: Where the earlier iterations began. All offers of a loop share this list.
+        state: Summary (see :func:`summarize_state`) of the state that is carried into the next iteration.
+        starts: The wave count and state at the start of each earlier iteration. All offers of a loop share this list.
     """
 
     count: int
@@ -75,9 +76,9 @@ class RepeatOffer(Offer):
     starts: list[_IterationStart] = field(default_factory=list)
 
     def find_repeated(self, issued: Sequence[Any]) -> slice | None:
-        """Return the latest iteration's part of ``issued``, the worker's waves so far, if it may be repeated.
+        """Return the slice of ``issued`` (the worker's waves so far) to repeat, or None if the loop must go on.
 
-        It must have issued the same waves as the iteration before it, and neither may have changed the state.
+        The latest iteration is repeated if it issued the same waves as the one before, and neither changed the state.
         """
         self.starts.append(_IterationStart(len(issued), self.state))
         if len(self.starts) < 3:
@@ -89,7 +90,7 @@ class RepeatOffer(Offer):
 
 
 class RepeatedLoop:
-    """A loop that asks :meth:`skips` at the start of each iteration. Real workers never skip one.
+    """A loop that calls :meth:`skips` at the start of each iteration. Only dry runs skip iterations.
 
     Args:
         is_regular: Whether an iteration's requests depend on nothing but the state that it passes to :meth:`skips`.
@@ -104,8 +105,8 @@ class RepeatedLoop:
         """Return whether the engine has already recorded this iteration.
 
         Args:
-            remaining: How many iterations, including this one, are like the previous one.
-            state: What this iteration gets from the earlier ones, as tensors and plain values.
+            remaining: Number of iterations, from this one on, that issue the same requests as the previous one.
+            state: The state that is carried into this iteration, as tensors and plain values.
         """
         if self._offers and not self._skipped and remaining > 0:
             summary = summarize_state(state)
@@ -132,7 +133,7 @@ async def repeat_each(
 
     Args:
         is_regular, get_state: See :class:`RepeatedLoop`.
-        last_differs: Whether the last item issues other requests than the rest.
+        last_differs: Whether the last item issues different requests from the others.
     """
     loop = RepeatedLoop(worker, is_regular)
     results: list[R] = []

@@ -72,7 +72,7 @@ def iter_tensors(state: Any) -> Iterator[Tensor]:
 
 
 def count_bytes(state: Any) -> int:
-    """Return the total size of the tensors in a nested state."""
+    """Return the total size in bytes of the tensors in a nested state."""
     return sum(x.numel() * x.element_size() for x in iter_tensors(state))
 
 

@@ -21,7 +21,7 @@ TENSOR_FORWARD = "tensor_forward"
 TENSOR_BACKWARD = "tensor_backward"
 EXPERT_FORWARD = "expert_forward"
 EXPERT_BACKWARD = "expert_backward"
-#: The pass that waits for the operations of each of these purposes.
+#: Maps each of these purposes to the pass that its operations block.
 BLOCKED_PASSES = {
     TENSOR_FORWARD: "forward",
     TENSOR_BACKWARD: "backward",
@@ -31,7 +31,7 @@ BLOCKED_PASSES = {
 
 
 class ExchangeOptions(NamedTuple):
-    """The choices of a run that change which collectives carry the messages between replicas.
+    """The settings that determine which collectives carry the messages between replicas.
 
     Attributes:
         one_hop: Whether two replicas average by exchanging their payloads (``mesh.one_hop``).

@@ -35,8 +35,9 @@ class Worker:
         mesh: The mesh axes and their collectives (see :class:`simdist.program.mesh.Mesh`).
         seed: The scenario's seed. Random streams are keyed by (seed, worker, purpose, step).
         dealer: The original shard axis, set by :meth:`with_whole_matrices`.
-        peers: For each index that messages may name, that worker's index in the whole run. None if they are equal.
-        pipeline: The whole run's index of this worker's counterpart in each stage, set by :meth:`within_stage`.
+        peers: Maps the peer index that :meth:`send` and :meth:`receive` take to a worker index in the whole run. None
+            if the two are equal.
+        pipeline: For each stage, the run-wide index of this worker's counterpart. Set by :meth:`within_stage`.
     """
 
     index: int | None
@@ -63,7 +64,7 @@ class Worker:
         )
 
     def with_options(self, options: ExchangeOptions) -> Worker:
-        """Return a copy whose replicas exchange their messages as ``options`` say, under any later label."""
+        """Return a copy whose collectives between replicas use ``options``, which :meth:`labelled` preserves."""
         return self._with_label(replace(self.mesh.workers.label, options=options))
 
     @property
@@ -72,7 +73,7 @@ class Worker:
         return self.mesh.workers.label.scope
 
     def with_scope(self, scope: Scope | None) -> Worker:
-        """Return a copy whose requests, under any later label, depend only on the parameters of ``scope``."""
+        """Return a copy whose requests depend only on the parameters in ``scope``. :meth:`labelled` preserves it."""
         old = self.mesh.workers.label
         if scope is old.scope:
             return self
@@ -136,8 +137,8 @@ class Worker:
     def among(self, replicas: Sequence[int]) -> Worker:
         """Return a copy whose ``mesh.replicas`` and ``mesh.workers`` span only a subgroup of the replicas.
 
-        Only the members take part in its collectives and in validation, ranked in ascending order. ``index``, ``count``
-        and the peers of messages still refer to the whole run. The schedule must set ``uniform = False``.
+        Only the subgroup's members take part in collectives and in validation, ranked in ascending order. ``index``,
+        ``count`` and the peers of messages still refer to the whole run. The schedule must set ``uniform = False``.
 
         Args:
             replicas: Ranks on the current ``mesh.replicas``, including this worker's.
@@ -168,7 +169,7 @@ class Worker:
         return replace(self, index=index, count=count, mesh=mesh, ops=ops, peers=peers, pipeline=pipeline)
 
     def across_stages(self) -> Worker:
-        """Return a copy whose messages name stages instead of workers, and stay within its replica and shard."""
+        """Return a copy whose messages are addressed by stage index, to this worker's counterpart in that stage."""
         rest = self.observations, self.measures, self.dealer, self.pipeline, self.pipeline
         return Worker(self.index, self.count, self.mesh, self.seed, self.ops, *rest)
 
@@ -243,9 +244,10 @@ class Worker:
     async def begin(self, transfer: Coroutine[Any, Any, Any], tag: int = 0) -> Handle:
         """Start the collectives of ``transfer`` without blocking, as with ``async_op=True``.
 
-        The result is fixed now, and ``await handle.wait()`` pays whatever time is left, in this or a later step.
-        Non-blocking collectives run one after another, in the order of issue. Local work in ``transfer``, such as
-        encoding and decoding, is charged at once. The schedule must be timeless.
+        The result is computed immediately, and ``await handle.wait()`` blocks for the remaining simulated time, in this
+        or a later step. Non-blocking collectives run one after another, in the order of issue. The time of local work
+        in ``transfer``, such as encoding and decoding, is charged immediately. The schedule must be ``timeless``: its
+        results must not depend on simulated time.
 
         Args:
             transfer: A call that has not been awaited, such as ``worker.mesh.replicas.mean(x)``.
@@ -267,9 +269,9 @@ class Worker:
         """Send a tensor to worker ``to``.
 
         With ``wait``, the call blocks until the message has arrived; otherwise it returns immediately. ``note`` is a
-        header, such as a step number, that no codec touches. It counts as ``note_bytes``, which must cover any model
-        buffers in it. A ``queued`` message leaves after the earlier queued ones with its receiver and tag, as on one
-        connection; others share the bandwidth.
+        header, such as a step number, that is never encoded. Its size is taken to be ``note_bytes``, which must include
+        any model buffers in the note. A ``queued`` message leaves after the earlier queued messages with the same
+        receiver and tag, as on a single connection. Other messages are sent concurrently and share the bandwidth.
         """
         label = self.mesh.workers.label
         await issue_request(Send(self._resolve_peer(to, tag), tensor, tag, bool(wait), label, note, queued, note_bytes))

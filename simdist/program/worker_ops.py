@@ -51,7 +51,7 @@ class WorkerOps(ABC):
 
     #: Which work the program offers to the engine before doing it itself (see :mod:`simdist.program.offers`).
     offers_uniform_calls = offers_gradients = False
-    #: The results that equal blocks share, in a dry run that repeats blocks and micro-batches; otherwise None.
+    #: A dry run's cache of results for transformer blocks of equal shapes. If None, every block and micro-batch runs.
     block_results: dict[Hashable, Any] | None = None
 
     @abstractmethod
@@ -106,7 +106,7 @@ class WorkerOps(ABC):
         raise ProgramError("this engine cannot run pipeline stages; expected workers that are not in lockstep")
 
     def split_evaluation(self, rank: int, count: int) -> WorkerOps:
-        """Return operations whose :meth:`evaluate` takes share ``rank`` of ``count`` (see :meth:`Worker.among`)."""
+        """Return operations whose :meth:`evaluate` acts as ``rank`` of ``count`` ranks (see :meth:`Worker.among`)."""
         return self
 
     def lazily(self, function: Callable[..., Tensor], *operands: Tensor) -> Any:
@@ -125,12 +125,12 @@ class WorkerOps(ABC):
     def apply_shared(self, function: Callable[[Tensor], T], x: Tensor) -> T:
         """Return ``function(x)`` for the output ``x`` of a collective; local ranks may share one read-only result.
 
-        All workers must pass an equivalent function, and apply no other to ``x`` in this way.
+        All workers must pass equivalent functions, and must not call this method on ``x`` with a second function.
         """
         return function(x)
 
     def start_reduction(self, x: Any, use: UsageHint, key: Hashable, owned: bool = False) -> Any:
-        """Return a substitute for ``x`` that can only be passed to the reduction ``use``, if that is a reduction.
+        """Return a placeholder for ``x`` that is valid only as the input of ``use``, if ``use`` is a reduction.
 
         The engine may sum ``x`` immediately, so that it does not hold every worker's value until the request is issued.
 
@@ -141,16 +141,16 @@ class WorkerOps(ABC):
         return x
 
     def find_partial_sum(self, use: UsageHint, key: Hashable) -> Tensor | None:
-        """Return the tensor to which :meth:`start_reduction` would add this worker's owned value unchanged, if any.
+        """Return the running sum to which :meth:`start_reduction` would add an ``owned`` value as it is, or None.
 
-        The caller may add its value to it, piece by piece, and pass the result to :meth:`start_reduction` instead.
+        The caller may add its value to this sum piece by piece, and pass the sum to :meth:`start_reduction` instead.
         """
         return None
 
     def join_parts(self, parts: Sequence[Tensor], use: AllGather) -> Any:
-        """Return a substitute for the concatenation of the flat ``parts``, or None if the caller must concatenate them.
+        """Return a placeholder for the concatenated flat ``parts``, or None if the caller must concatenate them.
 
-        It can only be passed to the all-gather ``use``, which then returns each rank's parts.
+        The placeholder is valid only as the input of the all-gather ``use``, which then returns each rank's parts.
         """
         return None
 
