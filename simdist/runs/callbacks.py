@@ -27,7 +27,7 @@ class RunCallbacks:
         on_step: called after each step, before the next step starts.
         on_end: called with the final model's state dict.
         track: names of the trackers that receive every step's metrics (see :mod:`simdist.tracking`).
-        on_accepted: called after the first step, when the run can no longer be refused for its settings.
+        on_accepted: called after the first step, when the run's settings can no longer be rejected.
     """
 
     on_step: OnStep | None = None

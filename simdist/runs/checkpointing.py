@@ -35,12 +35,13 @@ if TYPE_CHECKING:
     from simdist.scenario import Scenario
     from simdist.schedules import Job
 
-#: Part of the error for a state that is not plain data. Parallel sweeps receive errors only as strings.
+#: Phrase in the error for a state that is not plain data. Parallel sweeps receive errors only as strings, and recognize
+#: this one by it.
 UNSAVED_STATE = "cannot be saved"
 
 
 class RunRecord(Protocol):
-    """A running engine with the metrics, bytes and simulated time since step 1, as the driver advances and saves it."""
+    """A running engine with its metrics, bytes and simulated time since step 1. The driver advances and saves it."""
 
     @property
     def engine(self) -> BaseEngine: ...
@@ -62,13 +63,13 @@ class RunRecord(Protocol):
         """Prepare the step after ``checkpoint``, or step 1."""
 
     def advance(self, may_begin: StepGate) -> bool:
-        """Work up to a point at which the run can be saved; return False if it had finished already."""
+        """Run to the next point at which a checkpoint can be saved; return False if the run had already finished."""
 
     def is_intact(self) -> bool:
         """Return whether the last recorded step can still be saved after a failure."""
 
     def write_states(self, folder: Path) -> list[tuple[range, StoredBlock]]:
-        """Store the workers' states in ``folder``, and return where each range of workers is."""
+        """Store the workers' states in ``folder``, and return each range of workers with its stored block."""
 
     def finish(self) -> dict[str, Any]:
         """Complete the ledger and the trace, and return further entries of ``summary.json``."""
@@ -157,14 +158,18 @@ class RunCheckpointer:
         return latest
 
     def _rewind_ending(self, latest: Checkpoint, job: Job) -> Checkpoint | None:
-        """Return the last checkpoint up to ``latest`` whose workers did nothing that a change of ``steps`` alters."""
+        """Return the newest checkpoint up to ``latest`` that is still valid for the job's ``steps``, or None.
+
+        A run's last step differs from the others, so changing ``steps`` can invalidate work that was already begun.
+        """
 
         def can_continue(checkpoint: Checkpoint) -> bool:
             steps = upgrade_saved_scenario(checkpoint, self._scenario.to_dict())["steps"]
-            log, begun = checkpoint.recorded.program, checkpoint.step
+            log = checkpoint.recorded.program
+            begun = checkpoint.step
             if steps != job.steps and isinstance(log, EventLog):
                 begun = min(steps, max(list_completed_steps(log)) + 1)
-                # A last step also evaluates, so it cannot be completed as an ordinary one.
+                # A run's last step also evaluates, so a step that was begun as the last cannot become an ordinary one.
                 if (begun == steps or log.ended) and not is_finished_at(log, steps):
                     return False
             differs = begun == steps < job.steps and self._scenario.schedule.differs_if_last(job, steps)
@@ -198,7 +203,8 @@ class RunCheckpointer:
             RunError: if the disk is full, or if ``checkpoint.every`` is set and a worker's state cannot be serialized
                 as plain data.
         """
-        step, seconds = record.step, record.session.wall_seconds
+        step = record.step
+        seconds = record.session.wall_seconds
         recorder = record.session.recorder
         recorder.check_not_moved()
         recorded = RunHistory(recorder.steps, recorder.diagnostic_rows, record.program)
@@ -219,11 +225,12 @@ class RunCheckpointer:
             if is_disk_full(error):
                 raise RunError(f"the disk is full ({error}): the checkpoint of step {step} was not written") from error
             raise RunError(f"the checkpoint of step {step} could not be written: {error}") from error
-        self.step, self._due_at = step, self._next_deadline()
+        self.step = step
+        self._due_at = self._next_deadline()
         self._on_saved()
 
     def is_only_at_url(self) -> bool:
-        """Return whether the last checkpoint is whole only at the run's URL."""
+        """Return whether the last checkpoint is complete only in the run's remote storage, and not locally."""
         return self.step > 0 and not self._checkpoints.is_local(self.step)
 
     def _next_deadline(self) -> float:
@@ -244,7 +251,8 @@ class RunCheckpointer:
         Raises:
             InputError: if the replayed times differ from the saved ones, or the engine cannot load the states.
         """
-        job, settings = record.session.job, self._scenario.to_dict()
+        job = record.session.job
+        settings = self._scenario.to_dict()
         mesh_notes: list[str] = []
         if needs_resharding(checkpoint, job):
             upgraded, notes = upgrade_on_saved_mesh(checkpoint, self._scenario, job)

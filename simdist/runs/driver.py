@@ -29,9 +29,9 @@ T = TypeVar("T")
 
 #: Default for ``engine.retries``.
 DEFAULT_RETRIES = 3
-#: Bytes of parameters from which page faults take a large part of a step.
+#: Parameter size in bytes above which page faults take a large part of a step.
 _LARGE_MODEL = 2**26
-#: Copies of the parameters at the peak of a step.
+#: Estimated peak memory of a step, as a multiple of one replica's parameter size.
 _PEAK_COPIES = 12
 
 
@@ -90,7 +90,7 @@ def train(session: Session, ray_address: str | None) -> tuple[dict[str, Tensor] 
 
 
 def _reuses_buffers(session: Session) -> bool:
-    """Return whether the process keeps freed memory, which saves page faults but raises its peak by fragmentation."""
+    """Return whether the allocator should keep freed memory, which avoids page faults but fragments the heap."""
     scenario = session.scenario
     if scenario.engine.stacked and (scenario.schedule.differs or not scenario.lockstep):
         return True
@@ -104,7 +104,7 @@ def _run_steps(record: RunRecord, saver: RunCheckpointer) -> None:
     restored = record.step
 
     def must_stop() -> bool:
-        # The folder's metadata already describes this attempt, so the attempt must have results to save.
+        # The folder's metadata already describes this attempt, so finish at least one step to have matching results.
         return is_interrupted() and record.step > restored
 
     def may_begin(step: int) -> bool:

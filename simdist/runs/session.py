@@ -75,11 +75,11 @@ class Session:
         self.has_stepped = False
         #: Whether the final results are written.
         self.is_complete = False
-        #: Whether lockstep workers share stacked tensors, once the checkpoint to resume from is known.
+        #: Whether lockstep workers share stacked tensors. None until the checkpoint to resume from is known.
         self.stacked: bool | None = None
-        #: The workers that each Ray actor must stack to resume from that checkpoint, if it prescribes them.
+        #: The workers that each Ray actor must stack to resume from that checkpoint, or None if any grouping is valid.
         self.cohorts: list[range] | None = None
-        #: Whether the user watches this run, rather than a sweep of many or none.
+        #: Whether this run shows its own progress bar, in which case informational messages are logged too.
         self.is_verbose = False
         self._warned_of_the_head = False
         self._start_time = time.monotonic()
@@ -94,7 +94,7 @@ class Session:
 
     @contextmanager
     def rebuild_history(self) -> Iterator[None]:
-        """Discard everything recorded, to start from step 1 or a checkpoint. It is put back if the context fails."""
+        """Clear the recorded history, to start from step 1 or a checkpoint. Restore it if the body raises."""
         rows = self.recorder.steps, self.recorder.diagnostic_rows
         ledger = self.ledger
         trace = self.trace
@@ -110,7 +110,7 @@ class Session:
             raise
 
     def restore_rows(self, steps: list[dict[str, Any]], diagnostics: list[dict[str, Any]]) -> None:
-        """Restore a checkpoint's per-step metrics. Wall time continues from theirs unless more has already elapsed."""
+        """Restore a checkpoint's per-step metrics. Wall time is advanced to at least that of the last row."""
         self.recorder.replace_rows(steps, diagnostics)
         if steps:  # an event-driven run may have no complete step after a network change
             self._start_time = min(self._start_time, time.monotonic() - steps[-1]["wall_seconds"])

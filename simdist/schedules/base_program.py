@@ -28,7 +28,7 @@ class ReplicaProgram(Program):
 
     #: Whether each replica trains its own parameters, whose mean is the model.
     differs: ClassVar[bool] = False
-    #: Whether frozen parameters go through that mean too, which can round them.
+    #: Whether frozen parameters are averaged over replicas too, which can change them by rounding.
     averages_frozen: ClassVar[bool] = False
     #: Whether :meth:`finish_step` measures ``replica_drift``.
     ends_with_drift: ClassVar[bool] = False
@@ -38,7 +38,7 @@ class ReplicaProgram(Program):
         self.replica = Replica(replica_job or job)
 
     def get_trained(self, state: Any) -> WorkerState:
-        """Return the replica's part of ``state``."""
+        """Return the :class:`WorkerState` within the program's ``state``."""
         trained: WorkerState = state if isinstance(state, WorkerState) else state.trained
         return trained
 
@@ -47,12 +47,12 @@ class ReplicaProgram(Program):
         return None
 
     def ends_with_update(self, step: int) -> bool:
-        """Return whether nothing follows the optimizer in ``step``, and nothing else refers to the trained state."""
+        """Return whether the optimizer update ends ``step`` and may overwrite the state, which nothing else holds."""
         return False
 
     def accept_donation(self, donation: Donation | None, step: int) -> None:
-        # A subclass may keep the old state, so each class answers for itself. Validation runs users' code, after whose
-        # failure the old state must still be saved.
+        # A subclass may keep the old state, so an inherited ends_with_update does not count. Validation may run user
+        # code, and if that fails, the old state must be intact so that it can be saved.
         if "ends_with_update" in vars(type(self)):
             keeps = self.job.keeps_average or (self.job.evaluates(step) and not self.job.task.validates_safely)
             self.replica.donation = donation if self.ends_with_update(step) and not keeps else None
@@ -81,8 +81,8 @@ class ReplicaProgram(Program):
         """Return the step's final state and report, with the validation losses if they are due.
 
         Args:
-            before: The state before the step, if the parameters changed after the optimizer step. The weight average
-                then takes in the changed ones instead.
+            before: The state before the step, if the parameters changed after the optimizer step. The weight average is
+                then recomputed with the changed parameters.
         """
         if before is not None:
             trained = self.get_trained(state)

@@ -1,11 +1,13 @@
 """Serialization of ``program.json``, the operation log from which a run can be re-simulated on another network.
 
 For lockstep runs (all workers issue the same operations), ``structures`` lists the distinct steps and ``steps`` holds
-one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. In place of a wave that equals
-the one at the same position of the preceding structure, a structure has ``null``. For asynchronous runs,
-``waves`` lists the distinct waves (sets of operations that a worker issues together), and ``workers`` holds each
-worker's wave indices and step reports. For a launched script, ``steps`` lists the wave indices of the distinct steps,
-and each worker has indices into it instead.
+one index per step; ``mesh_changes`` is present if the run was resumed on another mesh. A step is a list of waves (sets
+of operations that a worker issues together). A wave is stored as ``null`` if it equals the wave at the same position of
+the preceding structure.
+
+For asynchronous runs, ``waves`` lists the distinct waves, and ``workers`` holds each worker's wave indices and step
+reports. For a launched script, ``steps`` lists the wave indices of the distinct steps, and each worker has indices into
+``steps`` instead.
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ _KINDS: dict[str, type[Op]] = {
     "receive": ReceiveOp,
 }
 _NAMES = {kind: name for name, kind in _KINDS.items()}
-_LANES, _ACTIONS = ("main", "device", "callback", "group", "own"), ("run", "issue", "wait")
+_LANES = ("main", "device", "callback", "group", "own")
+_ACTIONS = ("run", "issue", "wait")
 _TYPES = {kind: get_type_hints(kind) for kind in (*_NAMES, GradientReadiness, PassOperators, Scope)}
 
 
@@ -64,7 +67,7 @@ class ProgramFile:
         self.mesh_changes: list[MeshChange] = []
 
     def add(self, ops: StepOps) -> StepOps:
-        """Append a step, and return an equal one that shares its unchanged waves with the preceding step."""
+        """Append a step, and return an equal step that reuses the preceding step's objects for unchanged waves."""
         # Hashing a step is expensive, and consecutive steps are usually equal.
         if self._latest is None or (self._latest[0] is not ops and self._latest[0] != ops):
             if self._latest is not None and len(before := self._latest[0]) == len(ops):
@@ -80,7 +83,8 @@ class ProgramFile:
 
     def split_by_mesh(self) -> list[list[StepOps]]:
         """Return the operations of every step, in one list per mesh that the run used."""
-        ops, ends = self.ops(), [change.after_step for change in self.mesh_changes]
+        ops = self.ops()
+        ends = [change.after_step for change in self.mesh_changes]
         return [ops[first:end] for first, end in pairwise([0, *ends, len(ops)])]
 
     def to_plain(self) -> dict[str, Any]:
@@ -163,7 +167,8 @@ def serialize_event_log(transcript: EventLog) -> dict[str, Any]:
 
 def parse_event_log(data: Any) -> EventLog:
     """Rebuild an asynchronous recording; raise ValueError, KeyError or TypeError if its data is invalid."""
-    waves, workers = list(map(parse_wave, data["waves"])), data["workers"]
+    waves = list(map(parse_wave, data["waves"]))
+    workers = data["workers"]
     for op in (op for wave in waves for op in wave):
         other = op.to if isinstance(op, SendOp) else op.source if isinstance(op, ReceiveOp) else None
         if other is not None:
@@ -195,7 +200,7 @@ def parse_event_log(data: Any) -> EventLog:
 
 
 def _check_streams(step: list[WaveOps]) -> None:
-    """Raise ValueError unless each wave of a launched script's step ends in a StreamOp that stays within the step."""
+    """Raise ValueError unless each wave ends in one valid StreamOp that depends only on earlier waves of the step."""
     for number, (*ops, place) in enumerate(step):
         if not isinstance(place, StreamOp) or any(isinstance(op, StreamOp) for op in ops):
             raise ValueError("waves: got a misplaced stream entry; expected exactly one, at the end of each wave")

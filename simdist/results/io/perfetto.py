@@ -58,11 +58,12 @@ class PerfettoTrace:
     """Collects the timeline and link utilization of a run's first steps, in simulated seconds.
 
     Args:
-        by_step: whether the events of asynchronous workers name their step, as those of a pipeline always do.
+        by_step: whether to tag the events of asynchronous workers with their step. Pipeline events are always tagged.
     """
 
     def __init__(self, workers: int, by_step: bool = False) -> None:
-        self._workers, self._by_step = workers, by_step
+        self._workers = workers
+        self._by_step = by_step
         #: The name of each traced worker.
         self._drawn = {worker: f"worker {worker}" for worker in range(min(workers, MAX_TRACE_WORKERS))}
         self._pipeline: dict[str, Any] = {}
@@ -82,7 +83,8 @@ class PerfettoTrace:
     def add_step(self, step: int, times: StepTimes) -> None:
         """Add each worker's computations and collectives in one synchronous step, unless the trace is full.
 
-        A full trace still takes the first steps that overlap with a non-blocking collective, which often come later.
+        A full trace still accepts up to ``MAX_TRACE_STEPS`` steps that overlap with a non-blocking collective, because
+        such steps often come later in a run.
         """
         timing = times.timing
         overlaps, self._in_flight = self._in_flight or bool(timing.in_flight), bool(timing.in_flight)
@@ -90,7 +92,8 @@ class PerfettoTrace:
             return
         self._steps += 1
         self._overlapped_steps += overlaps
-        begins, ends = (times.start + timing.begin).tolist(), (times.start + timing.end).tolist()
+        begins = (times.start + timing.begin).tolist()
+        ends = (times.start + timing.end).tolist()
         for task, begin, end in zip(timing.graph.tasks, begins, ends, strict=True):
             if task.is_diagnostic:
                 continue
@@ -105,14 +108,15 @@ class PerfettoTrace:
     def add_events(self, events: Iterable[Event], mesh: MeshShape, steps: int) -> None:
         """Add the events of asynchronous workers, which cover the first ``steps`` steps in full.
 
-        In a pipeline, each also gets its step, a pass its micro-batch, and a message its receiver.
+        In a pipeline, each event is tagged with its step, each pass with its micro-batch and each message with its
+        receiver.
         """
         staged = mesh.stages > 1
         if staged:
             self._select_stages(mesh, steps)
         # A queued message is drawn from its departure, without the time that it waited for earlier ones.
         timed = [(event.departure or event.start, event) for event in events]
-        # A stream's wait would only repeat the span of the collective that it waits for.
+        # A stream's wait is omitted, because it would only repeat the span of the awaited collective.
         timed = [pair for pair in timed if not isinstance(pair[1].op, StreamOp)]
         numbers = number_micro_batches(event for _, event in timed) if staged else {}
         for start, event in sorted(timed, key=lambda pair: pair[0]):
@@ -142,7 +146,9 @@ class PerfettoTrace:
         """
         if not end > start:
             return
-        stream, title, args = _stream(op), _title([op]), {**more, **_args([op])}
+        stream = _stream(op)
+        title = _title([op])
+        args = {**more, **_args([op])}
         for worker in {worker for worker in workers if worker in self._drawn}:
             number = 1
             while start < self._busy_until.get((worker, row := _numbered(stream, number)), 0.0):

@@ -110,7 +110,7 @@ class Recorder:
         Args:
             scenario_yaml: the resolved scenario for the remaining steps.
             environment: the contents of ``environment.json``.
-            further: whether the run is extended after finishing or changes mesh, which invalidates ``summary.json``.
+            further: whether a finished run is extended or the mesh changes. Either invalidates ``summary.json``.
             changed_code: the user's definitions that differ from those of the completed steps.
         """
         self._extending = further
@@ -229,7 +229,7 @@ class Recorder:
         """Write the tables, the optional trace and the summary; if writing any of them fails, none is replaced.
 
         Args:
-            running: whether the run goes on, which the progress file then shows.
+            running: whether the run is still in progress. If so, the progress file is updated instead of deleted.
 
         Raises:
             RunError: if the folder was moved or deleted.

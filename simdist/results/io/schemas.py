@@ -32,7 +32,6 @@ Column: TypeAlias = "NDArray[np.float64]"
 #: columns with a value in every row; the others may be unmeasured
 NON_NULL_COLUMNS = tuple(name for name, column in COLUMNS.items() if column.needed == "every row")
 
-#: largest int64
 _INT64_MAX = 2**63 - 1
 Count: TypeAlias = Annotated[int, Field(ge=0, le=_INT64_MAX)]
 Amount: TypeAlias = Annotated[float, Field(ge=0, le=1e30)]
@@ -147,14 +146,14 @@ class CodeChange(FileSchema):
 
 
 class NumericsChange(FileSchema):
-    """An item of ``numerics_changes`` in ``environment.json``: a resume under a simdist version with other losses."""
+    """An item of ``numerics_changes`` in ``environment.json``: a resume under a version with different numerics."""
 
     after_step: Count
     revision: Count
 
 
 class DataShard(FileSchema):
-    """One shard of :class:`DataPartition`: who draws from it, its size, and the fraction that each group makes up."""
+    """One shard of a :class:`DataPartition`: its workers, its size, and the fraction of it from each group."""
 
     first_worker: Count
     last_worker: Count
@@ -175,7 +174,10 @@ class DataPartition(FileSchema):
 
 
 class Dependencies(FileSchema):
-    """Schema of ``dependencies`` in ``environment.json``: hashes by definition and name, and what computed them."""
+    """Schema of ``dependencies`` in ``environment.json``: hashes of what each of the user's definitions depends on.
+
+    ``versions`` names the Python, torch and simdist versions with which the hashes were computed.
+    """
 
     versions: str = ""
     hashes: dict[str, dict[str, str]] = Field(default_factory=dict)
@@ -313,7 +315,8 @@ def _validate(path: Path, found: Any, model: type[FileSchema]) -> dict[str, Any]
         model.model_validate(found)
     except ValidationError as error:
         problem = error.errors(include_url=False)[0]
-        key, got = ".".join(map(str, problem["loc"])), repr(problem["input"])
+        key = ".".join(map(str, problem["loc"]))
+        got = repr(problem["input"])
         expected = problem["msg"].removeprefix("Input should be ")
         raise damaged_file_error(path, f"{key}: got {got[:60]}; expected {expected}") from error
     return found
@@ -385,7 +388,8 @@ def read_steps(path: Path, like: Mapping[str, Column] | None = None) -> dict[str
     """Return the columns of ``steps.parquet``, each of shape [recorded steps], with NaN for unmeasured values.
 
     Args:
-        like: columns that are returned in place of equal ones, so that a run and its retimings share memory.
+        like: columns already in memory. One replaces a column of the file that is equal or absent, so that a run and
+            its retimings share memory.
 
     Raises:
         InputError: if the table is empty, lacks required columns or has invalid values.
@@ -406,7 +410,7 @@ def read_steps(path: Path, like: Mapping[str, Column] | None = None) -> dict[str
         if np.any(columns[name][1:] < columns[name][:-1]):
             raise damaged_file_error(path, f"{name}: got rows out of order; expected values that never decrease")
     for name, known in (like or {}).items():
-        # As integers, NaNs are equal.
+        # Compare the bits, so that NaNs are equal.
         if name not in columns or np.array_equal(known.view(np.int64), columns[name].view(np.int64)):
             columns[name] = known
     return columns

@@ -43,8 +43,8 @@ COLUMNS = {
     "detection_f1": StepColumn("detection/f1"),
     "simulated_seconds": StepColumn("time/simulated_seconds", "every row"),
     "compute_seconds": StepColumn("time/compute_seconds", "every row"),
-    # the rest of the step; if workers drift apart and a step is shorter than its mean compute time, this is zero and
-    # later steps absorb the difference
+    # step time minus compute time; if workers drift apart and a step is shorter than its mean compute time, this is
+    # zero and later steps absorb the difference
     "exposed_comm_seconds": StepColumn("time/exposed_comm_seconds", "every row"),
     "hidden_comm_seconds": StepColumn("time/hidden_comm_seconds"),
     "sent_bytes_total": StepColumn("sent/bytes_total", "every row", "int64"),
@@ -53,9 +53,9 @@ COLUMNS = {
 }
 #: step time breakdown: the first two sum to the step time, and the third is part of the first
 STEP_TIME_COLUMNS = ("compute_seconds", "exposed_comm_seconds", "hidden_comm_seconds")
-#: the columns that clocks provide under the same names and that a retiming replaces
+#: the columns that come from the simulated clock's fields of the same names; retiming a run replaces them
 TIME_COLUMNS = ("simulated_seconds", *STEP_TIME_COLUMNS)
-#: the columns that simdist fills in a launch, and that the script therefore cannot log
+#: the columns that ``simdist launch`` fills in itself, so that the launched script cannot log them
 RESERVED_COLUMNS = frozenset({"step", "sent_bytes_total", "sent_bytes_per_worker", "wall_seconds", *TIME_COLUMNS})
 #: the columns whose last values, where defined, are copied to ``summary.json``
 DETECTION_COLUMNS = ("detection_precision", "detection_recall", "detection_f1")
@@ -67,7 +67,8 @@ def derive_columns(metrics: Mapping[str, Any]) -> dict[str, float]:
     >>> derive_columns({"detection_precision": 1.0, "detection_recall": 0.25}), derive_columns({})
     ({'detection_f1': 0.4}, {})
     """
-    precision, recall = metrics.get("detection_precision"), metrics.get("detection_recall")
+    precision = metrics.get("detection_precision")
+    recall = metrics.get("detection_recall")
     if recall is None:
         return {}
     return {"detection_f1": 2 * precision * recall / (precision + recall) if precision and recall else 0.0}

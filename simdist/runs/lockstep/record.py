@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class LockstepRecord:
-    """The :class:`RunRecord` of workers that all issue the same operations. ``resources`` closes its engine."""
+    """The :class:`RunRecord` of workers that all issue the same operations. Closing ``resources`` stops the engine."""
 
     def __init__(self, session: Session, ray_address: str | None, resources: ExitStack) -> None:
         self.session = session
@@ -47,7 +47,7 @@ class LockstepRecord:
         self._tracer = StepTracer(session.trace, session.step_simulator)
         self.step = 0
         self._mesh: tuple[HasTimingConfig, StepSimulator] = session.scenario, session.step_simulator
-        #: The mesh that takes over after a step, by step.
+        #: Maps a step to the settings and simulator of the mesh that is used after it.
         self._next_meshes: dict[int, tuple[HasTimingConfig, StepSimulator]] = {}
         #: The transfers on each mesh before the current one.
         self._traffic: list[MeshTraffic] = []
