@@ -37,7 +37,7 @@ def is_built_in(component: object) -> bool:
 
 
 def declares(component: object, flag: str) -> bool:
-    """Return whether a class flag is set. A user's subclass must set it itself, since it may change what it asserts."""
+    """Return whether the class attribute ``flag`` is true. A user's subclass must set it itself, not inherit it."""
     return bool(getattr(component, flag)) and (flag in vars(type(component)) or is_built_in(component))
 
 
@@ -55,7 +55,8 @@ class Settings(BaseModel):
     deprecated_keys: ClassVar[Mapping[str, str]] = {}
     #: Keys that are left out of saved files while they have their default values.
     saved_if_changed: ClassVar[frozenset[str]] = frozenset()
-    #: Whether a custom method accepts leading dimensions that index workers. If not, ``stacked`` runs it per worker.
+    #: Whether a custom method accepts leading dimensions that index workers. If not, the ``stacked`` engine calls it
+    #: once per worker.
     supports_stacking: ClassVar[bool] = False
 
     if not TYPE_CHECKING:  # Type checkers derive each class's signature from its fields.

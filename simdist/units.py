@@ -25,9 +25,9 @@ _PREFIXES = {
     "gi": 2.0**30,
     "ti": 2.0**40,
 }
-#: Seconds per unit, by lowercase name.
 SECONDS_PER_DAY = 86400
 _COUNT_SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
+#: Seconds per unit, by lowercase name.
 TIME_UNITS = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
     **dict.fromkeys(("ms", "msec", "millis", "millisecond", "milliseconds"), 1e-3),
@@ -43,7 +43,7 @@ _MAX_BYTES = 2**63 - 1
 #: Advertised NVLink bandwidths of the V100, A100, H100 and B200 in B/s, summed over both directions.
 _NVLINK_BIDIRECTIONAL = (300e9, 600e9, 900e9, 1800e9)
 _NUMBER = r"\+?((?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)\s*"
-# Case matters only in a lone b (bits) or B (bytes).
+# Units are case-insensitive, except for the abbreviations b (bits) and B (bytes).
 _RATE = re.compile(_NUMBER + r"(?ai:([kmgt]?)(?:bits?|(?-i:b))(?:/s(?:ec)?|ps))$")
 _BYTE_RATE = re.compile(_NUMBER + r"(?ai:((?:[kmgt]i?)?)(?:bytes?|(?-i:B))(?:/s(?:ec)?|ps))$")
 _SIZE = re.compile(_NUMBER + r"(?ai:((?:[kmgt]i?)?)(?:bytes?|(?-i:B)))$")
@@ -51,7 +51,7 @@ _TIME = re.compile(_NUMBER + f"(?ai:({'|'.join(TIME_UNITS)}))$")
 
 #: Unicode's space separators (category Zs) other than the ASCII space.
 UNICODE_SPACES = "\xa0\u1680\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
-# NFKC would go too far: it turns 10 with a superscript 6 into 106.
+# Unicode's NFKC normalization is unsuitable: it turns 10 with a superscript 6 into 106.
 _LOOKALIKES = str.maketrans(
     dict.fromkeys(UNICODE_SPACES, " ")
     | dict.fromkeys("\u200b\u200e\u200f\u2060\ufeff", "")

@@ -147,14 +147,15 @@ class Scenario(Settings):
     checkpoint: CheckpointSettings = Field(default_factory=CheckpointSettings)
     losses: Coerced[LossSettings] | None = None
 
-    #: Whether a plan chooses its own steps. Overriding ``steps`` clears this, and training ignores it.
+    #: Whether ``simdist plan`` chooses the number of steps. Overriding ``steps`` clears this, and training ignores it.
     _has_default_steps: bool = False
 
     _upgrade = model_validator(mode="before")(pin_release_behavior)
 
     @model_validator(mode="after")
     def _check_sections(self) -> Scenario:
-        workers, engine = self.workers, self.engine
+        workers = self.workers
+        engine = self.engine
         mesh = self.mesh.describe_size()
         engine.check_actor_count(workers, mesh)
         check_combinations(self)
@@ -178,7 +179,7 @@ class Scenario(Settings):
     @property
     def lockstep_by_default(self) -> bool:
         """Whether the schedule, the optimizer and the codecs make all workers issue the same operations."""
-        # An actor that paces a step knows only the sizes of its own workers.
+        # In paced mode an actor delays its transfers in real time, but knows only its own workers' payload sizes.
         if self.network.mode == "paced" and has_unequal_payloads(self):
             return False
         independent = self.schedule.differs and self.mesh.replicas > 1
@@ -215,8 +216,8 @@ class Scenario(Settings):
 
         This is ``precision.param_dtype`` if set. Otherwise it is the dtype in which parameters are sent
         (``wire.params``) if that is narrower than ``dtype``, because FSDP mixed precision computes in the dtype in
-        which it gathers. Otherwise it is ``dtype``, as it is if ``wire.params`` only encodes the models that unsharded
-        replicas exchange.
+        which it gathers. In all other cases it is ``dtype``. That includes a ``wire.params`` that only encodes the
+        models exchanged by unsharded replicas.
         """
         if self.precision.param_dtype is not None or self.wire.params is None:
             return self.precision.param_dtype or self.dtype
@@ -327,7 +328,8 @@ def check_fits(scenario: Scenario, units: Sequence[Unit], *, network_built: bool
 
 def check_optimizer_fits(scenario: Scenario, units: Sequence[Unit]) -> None:
     """Raise InputError if the optimizer cannot update a trainable matrix of the FSDP ``units`` on this mesh."""
-    mesh, rule = scenario.mesh.shape.per_stage, scenario.optimizer.unwrap()
+    mesh = scenario.mesh.shape.per_stage
+    rule = scenario.optimizer.unwrap()
     for param in (param for unit in units for param in unit.params):
         if param.role == "matrix" and param.moves:
             placement = param.placement

@@ -24,7 +24,7 @@ from simdist.timing.overlap import Overlap, overlaps
 
 NETWORK = ComponentKind(topologies, Topology, "simdist.network", key="topology", default="star")
 OVERLAP = ComponentKind(overlaps, Overlap, "simdist.timing.overlap", key="policy", default="none")
-#: The network of servers with NVLink and one NIC per GPU.
+#: Network settings for a cluster of servers with NVLink and one NIC per GPU.
 FAST_CLUSTER = {"topology": "rail-optimised", "bandwidth": "400Gbit/s", "latency": "1us", "collectives": "nccl"}
 
 
@@ -34,7 +34,7 @@ class MeshSettings(Settings):
     Attributes:
         replicas: number of copies of the model, R.
         shards: number of workers across which each copy, or each of its stages, is sharded, F.
-        sharding: what the shards divide. ``full`` is FSDP or ZeRO-3. With ``optimizer`` (ZeRO-1), every worker keeps
+        sharding: which tensors are sharded. ``full`` is FSDP or ZeRO-3. With ``optimizer`` (ZeRO-1), every worker keeps
             the whole parameters and gradients, and gathers the updated parameters once per step. ``gradients`` (ZeRO-2)
             also reduce-scatters the gradients after each micro-batch, and keeps only its shard of them.
         stages: number of pipeline stages into which each copy is split, P; a step has ``accumulate`` micro-batches
@@ -43,10 +43,11 @@ class MeshSettings(Settings):
             stages' FLOPs.
         tensor: number of adjacent workers, T, that split every layer of a decoder and share its batch. Only ``simdist
             plan`` supports more than 1 (docs/tensor_parallelism.md).
-        sequence_parallel: whether those workers also split the norms and the residual stream along the sequence.
-        experts: number of consecutive shards, N, that divide the experts of each layer and exchange tokens instead of
-            gathering them. It must divide ``shards``, and each expert is sharded over the remaining F / N workers. Only
-            ``simdist plan`` supports more than 1 (docs/tensor_parallelism.md).
+        sequence_parallel: whether tensor-parallel workers also split the norms and the residual stream along the
+            sequence.
+        experts: number of consecutive shards, N, among which each layer's experts are divided. They exchange tokens
+            instead of gathering the experts. N must divide ``shards``, and each expert is sharded over F / N workers.
+            Only ``simdist plan`` supports more than 1 (docs/tensor_parallelism.md).
         workers: optional total number of workers; if set, it must equal replicas x stages x shards x tensor.
         reshard_after_forward: whether an FSDP unit is freed after the forward pass and gathered again for the backward
             pass; null uses the FSDP2 default, which reshards all units except the root. Pipeline stages gather once per
@@ -60,11 +61,13 @@ class MeshSettings(Settings):
             factors together (like the megabatches of Muon, NorMuon and Dion2 in microsoft/dion). ``owners`` forms
             batches of equally shaped matrices, one for each worker that computes a matrix's update, with three batches
             in flight (like Dion in microsoft/dion).
-        send_padding: whether replicas also exchange the all-zero matrices that pad a stack of equally shaped ones to a
-            multiple of their owners, as in microsoft/dion. Null sends them only with ``matrix_batches: owners``.
+        send_padding: whether replicas also exchange padding, as in microsoft/dion. Each stack of equally shaped
+            matrices is padded with all-zero ones to a multiple of the number of workers that compute its updates. Null
+            sends the padding only with ``matrix_batches: owners``.
         one_hop: whether two replicas average by exchanging their whole payloads. That sends as many bytes as an
-            all-reduce, and waits for the link's latency once instead of twice. Nothing travels back, so a quantizer
-            rounds only once, and unsharded replicas each orthonormalize every low-rank factor. More replicas ignore it.
+            all-reduce, and waits for the link's latency once instead of twice. No result is sent back, so a quantizer
+            rounds only once, and unsharded replicas each orthonormalize every low-rank factor. It has no effect with
+            more than two replicas.
         shard_dim: the dimension along which parameters are sharded. Null uses dimension 0 and pads it to a multiple of
             ``shards``, as FSDP2 does. ``auto`` uses the dimension with the least padding for parameters that would
             otherwise be over 10 % larger, such as fewer experts than shards (like ``Shard(1)`` in torchtitan).
@@ -190,7 +193,7 @@ class Conditions(Settings):
 
 
 def check_overlap_source(overlap: Overlap, launched: bool) -> None:
-    """Raise InputError if the policy cannot simulate a launched script or, without ``launched``, a scenario."""
+    """Raise InputError if the overlap policy does not support the run: a script if ``launched``, else a scenario."""
     if launched and not overlap.suits_scripts:
         raise InputError(
             f"overlap.policy: got {overlap.policy!r} for a launched script, whose own streams decide what overlaps; "
@@ -228,7 +231,8 @@ def check_timing_config(timed: HasTimingConfig, timeless: bool = True) -> None:
 
 
 def _check_worker_groups(timed: HasTimingConfig) -> None:
-    compute, size = timed.compute, timed.workers // timed.mesh.replicas
+    compute = timed.compute
+    size = timed.workers // timed.mesh.replicas
     if (count := sum(group.workers for group in compute.groups)) != timed.workers:
         raise ValueError(
             f"compute.groups: got {count} workers for {timed.mesh.describe_size()}; expected {timed.workers}"

@@ -92,7 +92,7 @@ class StepTiming:
         return count_collectives(self.graph.tasks)
 
     def find_group_times(self, place: StepPosition, axis: str) -> list[Interval]:
-        """Return the start and end in each process group of a collective whose size differs between them."""
+        """Return each process group's (start, end) for the collective at ``place``, whose size differs by group."""
         assert self.groups is not None
         tasks = [number for number, task in enumerate(self.graph.tasks) if place in task.places]
         firsts = self.groups.index[axis][:, 0]
@@ -152,7 +152,7 @@ class StepSimulator:
 
     Args:
         network: routes and links between the workers.
-        mesh: number of replicas, of shards and optionally of stages.
+        mesh: the sizes (replicas, shards, ...), in the order of the arguments of :class:`MeshShape`.
         collectives: the collective algorithm, or a rule (such as NCCL's) that selects one per collective.
         compute: model of the workers' compute times.
         overlap: policy for overlapping communication with computation.
@@ -230,7 +230,8 @@ class StepSimulator:
         key = (prepared, lag, slowness, clock if self.network.varies else None, in_flight)
         timing = self._timings.get(key)
         if timing is None and any(lag) and not in_flight and self._has_independent_replicas(prepared):
-            # Unequal replicas drift apart between synchronizations, but each repeats its own step.
+            # Replicas of unequal speed drift apart between synchronizations, but each repeats its own timing. Removing
+            # the delays between replicas lets the step hit the cache; they are added back afterwards.
             delays = np.reshape(lag, (-1, self._replica_size)).min(axis=1).repeat(self._replica_size)
             if longest := float(delays.max()):
                 within = tuple(_round_lag(own, longest) for own in (np.array(lag) - delays).tolist())
@@ -271,7 +272,8 @@ class StepSimulator:
         return self._last[1]
 
     def _prepare(self, step: StepOps) -> _PreparedStep:
-        # A step with unequal groups seldom recurs within a run, but it does on the next network.
+        # A step whose payloads differ between process groups seldom recurs within a run, so its graph is cached only if
+        # simulators of other networks will reuse it.
         is_kept = self._is_shared or not has_unequal_groups(step)
         graph = build_graph(step, self._overlap, self._shared.graphs if is_kept else {})
         costs = time_tasks(step, graph, self._compute, self._contention, skips=True)
@@ -340,7 +342,12 @@ class StepSimulator:
 def summarize_times(
     graph: StepGraph, times: TaskTimes, kernels: Floats, earlier_begin: Floats, earlier_end: Floats
 ) -> StepTiming:
-    """Summarize a step's task times, given also those of the non-blocking collectives from earlier steps."""
+    """Build the :class:`StepTiming` of a step from the times of its tasks.
+
+    Args:
+        kernels: each worker's compute seconds in the kernels of collectives.
+        earlier_begin, earlier_end: times of the non-blocking collectives from earlier steps; shape [tasks, workers].
+    """
     begin_times = times.begin
     end_times = times.end
     finish = times.finish
@@ -375,7 +382,7 @@ def summarize_times(
 
 
 def delay_workers(timing: StepTiming, delays: Floats) -> StepTiming:
-    """Return the times of a step in which each worker does everything later by its entry of ``delays``."""
+    """Return ``timing`` with each worker's times shifted by ``delays``, in seconds; shape [workers]."""
     finish = tuple((np.array(timing.finish) + delays).tolist())
     duration = max(finish)
     advance = min(finish)

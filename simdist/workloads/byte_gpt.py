@@ -34,7 +34,7 @@ VOCABULARY = 256
 #: The default SwiGLU hidden size is rounded up to a multiple of this value.
 _HIDDEN_MULTIPLE = 32
 _ROTARY_BASE = 10_000.0
-#: Measured activation memory. Estimates for several optimizers or networks share one model.
+#: Cache of measured activation memory, because estimates for several optimizers or networks use the same model.
 _footprints: dict[tuple[object, ...], tuple[Footprint, ...]] = {}
 
 
@@ -47,7 +47,7 @@ class ByteGPT(Workload):
         depth: Number of transformer blocks.
         heads: Number of attention heads.
         context: Sequence length in bytes.
-        batch: Number of sequences per worker and step.
+        batch: Number of sequences per worker and micro-batch.
         mlp: MLP type: ``swiglu`` (three matrices) or ``relu2`` (two).
         hidden: Hidden size of the MLP. If null, 4 x width for ``relu2``, and 8/3 x width rounded up to a multiple of 32
             for ``swiglu``, which gives about the same parameter count.
@@ -57,11 +57,11 @@ class ByteGPT(Workload):
         parts: Whether file names such as ``val.txt`` define the splits: ``auto`` (if unambiguous), ``named`` (always)
             or ``joined`` (never) (docs/data.md).
         field: Column that holds the text in Parquet, ``.jsonl`` or saved Hugging Face datasets.
-        fields: ``{text: NAME}``, the same as ``field``. The roles of fine-tuning records need the ``transformers``
-            workload (docs/data.md).
+        fields: ``{text: NAME}``, the same as ``field``. Fine-tuning records with other fields, such as prompts, need
+            the ``transformers`` workload (docs/data.md).
         validation_batches: Number of fixed validation batches of 8 sequences, evenly spaced over the held-out data.
         partition: How replicas divide the training data: ``iid``, ``file``, ``document``, ``source`` or ``dirichlet``
-            (docs/data.md). If null, all sample from all of it.
+            (docs/data.md). If null, every replica samples from all the data.
         repeat: Whether to suppress the warning shown when one step samples more examples than the training set
             contains.
     """
@@ -106,7 +106,8 @@ class ByteGPT(Workload):
         return _HIDDEN_MULTIPLE * math.ceil(8 * self.width / 3 / _HIDDEN_MULTIPLE)
 
     def size(self) -> Size:
-        block, root = Size.of(self.block_specs(0), self.depth), Size.of(self.root_specs())
+        block = Size.of(self.block_specs(0), self.depth)
+        root = Size.of(self.root_specs())
         # Activations per position: queries, keys, values, attention output, MLP hidden state and attention scores.
         inner = self.depth * (4 * self.width + self.hidden_size + self.heads * self.context)
         kept = self.batch * self.context * (inner + VOCABULARY)
@@ -120,7 +121,8 @@ class ByteGPT(Workload):
 
     def block_specs(self, index: int) -> tuple[ParamSpec, ...]:
         """Return the name, shape and optimizer role of the parameters of block ``index``, in forward order."""
-        d, h = self.width, self.hidden_size
+        d = self.width
+        h = self.hidden_size
         shapes: dict[str, tuple[int, ...]] = {"norm1": (d,)}
         shapes |= {f"attn.{name}": (d, d) for name in ("q", "k", "v", "out")}
         shapes |= {"norm2": (d,)}
@@ -150,7 +152,8 @@ class ByteGPTTask(BaseDecoderTask):
     def __init__(
         self, settings: ByteGPT, text: WindowSampler, seed: int, dtype: torch.dtype, device: torch.device
     ) -> None:
-        self.settings, self._seed = settings, seed
+        self.settings = settings
+        self._seed = seed
         blocks = [settings.block_specs(i) for i in range(settings.depth)]
         shape = settings.batch, settings.context, settings.width
         super().__init__(settings.root_specs(), blocks, shape, dtype, device)
@@ -186,7 +189,8 @@ class ByteGPTTask(BaseDecoderTask):
 
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         dtype = dtype or self._dtype
-        # A subclass may change the model. Complex numbers have no bfloat16 form, and the kernels are chosen for a CPU.
+        # A subclass may change the model. The stacked loss is tuned for CPUs, and applies rotary embeddings with
+        # complex numbers, which have no bfloat16 form.
         if type(self) is not ByteGPTTask or dtype.itemsize < 4 or self._device.type != "cpu":
             return None
         tables = self._make_tables(dtype, self._device)

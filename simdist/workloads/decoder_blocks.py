@@ -57,7 +57,8 @@ def apply_rotary(x: Tensor, at: PositionTables) -> Tensor:
 
 def apply_norm(x: Tensor, params: Params, name: str) -> Tensor:
     """Apply LayerNorm if ``params`` contains ``{name}.bias``, otherwise RMSNorm."""
-    gain, bias = params[f"{name}.weight"], params.get(f"{name}.bias")
+    gain = params[f"{name}.weight"]
+    bias = params.get(f"{name}.bias")
     if (metric := params.get(f"{name}.weight{METRIC_SUFFIX}")) is not None:
         if bias is None:
             return normalize_by_metric(x, metric, EPS)
@@ -89,8 +90,9 @@ def make_unfused_attention(mask: Tensor) -> Attention:
 def fused_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Run a fused attention kernel (arXiv 2307.08691) on a GPU, or on meta tensors for counting FLOPs and memory.
 
-    The scores are recomputed in the backward pass instead of being saved. For counting, query heads that share a key
-    head are concatenated along the sequence, as in grouped-query kernels. By convention, masked scores count too.
+    The scores are recomputed in the backward pass instead of being saved. On meta tensors, query heads that share a key
+    head are concatenated along the sequence, as in grouped-query kernels. By convention, the FLOP count includes masked
+    scores.
     """
     if q.is_meta:
         out = torch.ops.aten._scaled_dot_product_flash_attention(q.flatten(-3, -2), k, v)[0]

@@ -27,14 +27,15 @@ class BaseDecoderTask(Task):
     """An embedding, identical blocks and an output head. A batch is ``(tokens,)``, int64 [batch, context + 1].
 
     Args:
-        root: The parameters of the embedding, the final norm and the head. Without a head, the first one is tied.
+        root: The parameters of the embedding, the final norm and the head. If there is no head, the first embedding is
+            used as a tied head.
         blocks: The parameters of each block, whose names start with ``blocks.<index>.``.
         stream_shape: The shape [batch, tokens, width] of the residual stream.
     """
 
     #: The device on which FLOPs are counted (see :func:`cost_of`), or None for the default device.
     _counting_device: ClassVar[torch.device | None] = META
-    #: The most keys that a query attends to, or None for all.
+    #: The sliding window: the maximum number of keys that a query attends to, or None for no limit.
     _window: int | None = None
 
     def __init__(
@@ -45,14 +46,17 @@ class BaseDecoderTask(Task):
         dtype: torch.dtype,
         device: torch.device,
     ) -> None:
-        self._stream_shape, self._dtype, self._device = stream_shape, dtype, device
+        self._stream_shape = stream_shape
+        self._dtype = dtype
+        self._device = device
         self._root_shapes = {spec.name: spec.shape for spec in root}
         self._block_shapes = {spec.name.removeprefix("blocks.0."): spec.shape for spec in blocks[0]}
         self._embeddings = tuple(spec.name for spec in root if spec.role == "embedding")
         self._tables = {dtype: self._make_tables(dtype, device)}
         self._context = len(self._tables[dtype].mask)
         self._text: WindowSampler | None = None
-        self.data_hash, self.validation = "none (plan)", []
+        self.data_hash = "none (plan)"
+        self.validation = []
         self.validates_safely = is_built_in(self)
         self.samples_per_step = stream_shape[0] * self._context
         self.units = self._build_units(root, blocks)
@@ -75,7 +79,9 @@ class BaseDecoderTask(Task):
 
     def _attach_text(self, text: WindowSampler, validation_batches: int, repeat: bool) -> None:
         """Set the corpus. Without one, only cost estimates (``simdist plan``) are possible."""
-        self._text, self.data_hash, self.notes = text, text.sha256, text.notes
+        self._text = text
+        self.data_hash = text.sha256
+        self.notes = text.notes
         self.examples = None if repeat else text.examples
         self.validation = text.validation(validation_batches)
 
@@ -92,7 +98,8 @@ class BaseDecoderTask(Task):
         return run_layers(self.list_layers(), params, batch)
 
     def list_layers(self) -> list[Layer]:
-        shape, root = self._stream_shape, self.units[0].params
+        shape = self._stream_shape
+        root = self.units[0].params
         tied = () if any(spec.role == "head" for spec in root) else self._embeddings[:1]
         outputs = tuple(spec.name for spec in root if spec.role != "embedding") + tied
         blocks = [
@@ -122,7 +129,7 @@ class BaseDecoderTask(Task):
         return (head.unit("root", root), *(block.unit(f"blocks.{i}", specs) for i, specs in enumerate(blocks)))
 
     def _mask_attention(self, block: PassCost) -> PassCost:
-        """Return a block's cost without the time of the masked scores, which were counted with no mask."""
+        """Return a block's cost with the masked attention scores excluded from the executed FLOPs."""
         assert block.operators is not None
         keys = min(self._window or self._context, self._context)
         share = count_attended_keys(self._context, keys) / keys
@@ -134,8 +141,9 @@ class BaseDecoderTask(Task):
         tokens = torch.empty(self._stream_shape[0], self._context, dtype=torch.int64, device=META)
         x = torch.empty(self._stream_shape, dtype=dtype, device=META, requires_grad=True)
         tables = self._make_tables(dtype, META)
-        run_block, constants = partial(self._apply_block, tables), [*tables, tokens]
-        logits = []  # most training loops keep them alive until the next step
+        run_block = partial(self._apply_block, tables)
+        constants = [*tables, tokens]
+        logits = []  # most training loops keep the logits alive until the next step
 
         def compute_loss(params: Params, x: Tensor) -> Tensor:
             logits.append(self._read_out(params, x))

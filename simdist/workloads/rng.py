@@ -53,8 +53,11 @@ def seed_global_rngs(key: str, *, watched: bool = False) -> Iterator[RngUsage]:
         key: Name of the random stream, such as ``"0/module/3/17"`` (seed, purpose, step, micro-batch).
         watched: Whether to record in the yielded object if any random numbers were drawn.
     """
-    seed, usage = seed_from_key(key), RngUsage()
-    cpu, python, numpy = torch.default_generator.get_state(), random.getstate(), _random.get_bit_generator()
+    seed = seed_from_key(key)
+    usage = RngUsage()
+    cpu = torch.default_generator.get_state()
+    python = random.getstate()
+    numpy = _random.get_bit_generator()
     cuda = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
     _random.set_bit_generator(np.random.MT19937() if numpy is _NUMPY else _NUMPY)
     try:
@@ -129,7 +132,7 @@ def generator_checksum(x: Any) -> int:
 
 
 def capture_generator(x: Any) -> Callable[[], object] | None:
-    """Return a function that gives a random generator its current state again, or None if it has no state."""
+    """Return a function that restores a random generator to its current state, or None if it has no state."""
     if hasattr(x, "set_state"):  # torch.Generator and RandomState
         return partial(x.set_state, x.get_state())
     if isinstance(x, random.Random):

@@ -18,10 +18,10 @@ class StagePass(NamedTuple):
     """The result of a stage's forward pass over one micro-batch.
 
     Attributes:
-        outputs: The floating-point tensors that cross to the next stage, detached. The last stage returns the loss.
+        outputs: The floating-point tensors that are sent to the next stage, detached. The last stage returns the loss.
         buffers: The stage's buffers after the pass.
         backward: Maps the gradients of ``outputs`` to those of the inputs and of the trained parameters, omitting
-            parameters that were not used. It can be called once, also after later forward passes.
+            parameters that were not used. It can be called only once, even after later forward passes.
     """
 
     outputs: Tensors
@@ -62,7 +62,8 @@ def record_pass(
     """Run a function without side effects or buffers, and keep its autograd graph for the backward pass."""
     leaves = {name: x.detach().requires_grad_(name in trained) for name, x in params.items()}
     inputs = tuple(x.detach().requires_grad_() for x in inputs)
-    outputs, names = forward(leaves, inputs), [name for name in params if name in trained]
+    outputs = forward(leaves, inputs)
+    names = [name for name in params if name in trained]
 
     def backward(output_grads: Tensors) -> tuple[Tensors, Params]:
         wanted = (*inputs, *(leaves[name] for name in names))
@@ -77,7 +78,7 @@ class Layer(NamedTuple):
     """One segment of the forward pass of a model that passes a single tensor from segment to segment.
 
     Attributes:
-        params: Names of the parameters that it uses.
+        params: Names of the parameters that the layer uses.
         forward: Maps (parameters, the previous layer's output or None, batch) to its output, or to the loss.
         shape: Shape of the output for one micro-batch.
     """

@@ -57,7 +57,7 @@ class ParamSpec:
         reached: False if the loss never depends on the parameter, so that its ``grad`` stays None and its value does
             not change.
         always: False if some batches produce no gradient for the parameter.
-        _placement: How ``mesh.tensor`` and ``mesh.experts`` divide it, in which case ``shape`` is that of one part.
+        _placement: How ``mesh.tensor`` and ``mesh.experts`` divide the parameter. ``shape`` is then that of one part.
     """
 
     name: str
@@ -79,7 +79,7 @@ class ParamSpec:
         return self.trained and self.reached
 
 
-# For earlier releases, compat/legacy_mixins.py adds members and wraps the constructor.
+# compat/legacy_mixins.py adds members and wraps the constructor to support code written for earlier releases.
 @dataclass(frozen=True)
 class Unit:
     """An FSDP unit: parameters that are all-gathered together, with the FLOPs for one worker's batch.
@@ -87,14 +87,15 @@ class Unit:
     Attributes:
         root: Whether this is the root unit (embedding, final norm, head), which FSDP2 by default keeps gathered until
             the backward pass.
-        forward_flops: FLOPs of the forward pass, per worker and step.
-        backward_flops: FLOPs of the backward pass, per worker and step.
+        forward_flops: FLOPs of the forward pass, per worker and micro-batch.
+        backward_flops: FLOPs of the backward pass, per worker and micro-batch.
         calls: Number of calls per forward pass; FSDP2 gathers the unit for each call. 0 for an unused unit.
         differentiated: Whether the backward pass runs through the unit. False if the unit and everything before it are
             frozen.
         again: Fractions of the forward FLOPs that activation checkpointing recomputes.
         gradients: When the gradients of the trained parameters become ready. Empty if unknown.
-        _operators: The operators of its forward and backward pass by kind, if it is called once and they are known.
+        _operators: The operators of the forward and the backward pass, by kind. None if they are unknown or the unit is
+            not called exactly once.
     """
 
     name: str
@@ -161,13 +162,14 @@ class Task(LegacyTask, ABC):
         metrics: Names of the values that :meth:`score` returns, starting with ``loss``. If empty, validation is the
             mean of :meth:`judge`.
         pools_validation: Whether :meth:`score` needs all validation batches in one call.
-        validates_safely: Whether validation runs none of the user's code, so that no state is kept for its failure.
+        validates_safely: Whether validation is not expected to fail. If it may fail, a step that evaluates does not
+            update the state in place, so that the old state can still be saved.
         scale_costs: Maps a batch to its FLOPs relative to ``units``, or is None if all batches have the same shapes.
         saves_adapter_only: Whether :meth:`save_config` writes all that training changes, so no state dict is saved.
-        differs_from_plan: Whether batches are known to have other shapes than a plan assumes.
+        differs_from_plan: Whether batch shapes are known to differ from those that ``simdist plan`` assumes.
         tensor_split: The communication with the other parts, if the task is one worker's part of a model under tensor
             parallelism.
-        expert_split: The same under expert parallelism.
+        expert_split: Like ``tensor_split``, for expert parallelism.
         label_counter: Gives the weight of a micro-batch in a step, or is None for equal weights.
     """
 
@@ -270,7 +272,7 @@ class Task(LegacyTask, ABC):
         return None
 
     def differentiate_with_graph(self, loss: Tensor, params: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return the gradients that exist of a loss from :meth:`forward` at ``params``, themselves differentiable."""
+        """Return the gradients of a loss from :meth:`forward` with ``create_graph=True``, omitting unused params."""
         leaves = {name: x for name, x in params.items() if x.requires_grad}
         grads = torch.autograd.grad(loss, list(leaves.values()), create_graph=True, allow_unused=True)
         return {name: x for name, x in zip(leaves, grads, strict=True) if x is not None}
@@ -282,7 +284,7 @@ class Task(LegacyTask, ABC):
     def make_stacked_loss(self, dtype: torch.dtype | None) -> StackedLossFn | None:
         """Return a faster equivalent of ``torch.func.vmap`` over :meth:`loss`, or None if there is none.
 
-        Engines that stack workers use it for gradients and validation. It needs ``vectorises``.
+        Engines that stack workers use it for gradients and validation, provided that ``vectorises`` is set.
 
         Args:
             dtype: The dtype of the parameters in the forward pass, or None for the run's.
@@ -356,7 +358,7 @@ class Task(LegacyTask, ABC):
         return values
 
     def save_config(self, folder: Path) -> None:
-        """Write what loads the model of the latest :meth:`state_dict`, such as a tokenizer or adapter."""
+        """Write the other files needed to load the latest :meth:`state_dict`, such as a tokenizer or an adapter."""
 
 
 class Size(NamedTuple):
@@ -389,11 +391,11 @@ class Workload(Settings, ABC):
     saves_model: ClassVar[bool] = False
 
     def list_user_functions(self) -> dict[str, str]:
-        """Return the import paths of the user's functions that determine the loss of a batch, by their settings."""
+        """Return the import paths of the user's functions that determine a batch's loss, keyed by setting name."""
         return {}
 
     def count_unfused_elements(self) -> int:
-        """Return how many of the activation elements in :meth:`size` the fused kernels of a GPU do not keep."""
+        """Return the number of activation elements in :meth:`size` that a GPU's fused kernels do not store."""
         return 0
 
     def size(self) -> Size:

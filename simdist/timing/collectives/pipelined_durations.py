@@ -39,12 +39,13 @@ class StreamLoads:
     Attributes:
         alone: seconds for all of a group's connections to send one byte each, if no other group is active; shape
             [groups].
-        together: the same if all groups are active; shape [groups].
+        together: like ``alone``, but if all groups are active; shape [groups].
         links: sorted indices of the links that each group uses.
     """
 
     def __init__(self, network: Network, groups: Index, edges: Edges) -> None:
-        members, links = groups.shape[1], len(network.links)
+        members = groups.shape[1]
+        links = len(network.links)
         pairs, self._pair_of_edge, times = np.unique(
             edges.source * members + edges.target, return_inverse=True, return_counts=True
         )
@@ -53,7 +54,8 @@ class StreamLoads:
         shape = len(groups), len(pairs)
         self._latency = np.array([route.latency for route in routes]).reshape(shape)
         windows = np.fromiter(chain.from_iterable(route.window for route in routes), dtype=np.float64)
-        self._pace, self._ahead = windows[0::2].reshape(shape), windows[1::2].reshape(shape)
+        self._pace = windows[0::2].reshape(shape)
+        self._ahead = windows[1::2].reshape(shape)
         self._parallel = network.parallel_connections
         # Count only the (group, link) pairs that occur; a full table would grow with the square of the workers.
         route_of_hop = np.repeat(np.arange(len(routes)), [len(route.links) for route in routes])
@@ -83,7 +85,7 @@ class StreamLoads:
         vars(self).pop("_group_classes", None)
 
     def with_capacities(self, network: Network) -> StreamLoads:
-        """Return the loads on a network with the same routes."""
+        """Return the loads on ``network``, which must have the same routes but may have different link capacities."""
         if np.array_equal(network.capacities[self._link], self._capacities):
             return self
         other = copy(self)
@@ -98,7 +100,7 @@ class StreamLoads:
 
     @cached_property
     def _group_classes(self) -> tuple[Index, Index]:
-        """One representative of each set of process groups with equal loads and latencies, and each group's set."""
+        """The first process group of each class with equal loads and latencies, and the class index of each group."""
         rows = np.column_stack([self.alone, self._near, self._latency, self._ahead])
         firsts: dict[bytes, int] = {}
         first, kind = np.unique(
@@ -151,7 +153,7 @@ class StreamLoadCache:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        #: The latest loads on any network with these routes.
+        #: The most recently used loads, shared by all networks with the same routes.
         self._cache: dict[tuple[Edges, bytes], StreamLoads] = network.route_results.setdefault(StreamLoads, {})
 
     def get_loads(self, groups: Index | Sequence[Sequence[int]], edges: Edges) -> StreamLoads:

@@ -49,9 +49,10 @@ class GraphTask:
         overlaps_passes: whether this is a collective that is meant to overlap with forward or backward passes.
         coded: the collectives that an encoding or decoding task serves, if any differs between process groups.
         collective: the first collective, whose axis, op and root the others share; None for other kinds of task.
-        is_diagnostic: whether that only collects diagnostics: it synchronizes workers but costs no bytes or time.
+        is_diagnostic: whether the collective only gathers diagnostics, which synchronizes workers but costs no bytes or
+            time.
         payload_bytes: total payload of the task's collectives.
-        is_unequal: whether sizes differ between process groups. ``ops`` then has the largest of each.
+        is_unequal: whether sizes differ between process groups. ``ops`` then holds the largest sizes.
     """
 
     ops: WaveOps
@@ -94,7 +95,7 @@ class GraphTask:
 
     def reschedule(self, after: Iterable[int], stream: str | None = None) -> GraphTask:
         """Return a copy with other dependencies, and optionally on another stream."""
-        # Plans copy every task several times, and ``dataclasses.replace`` takes several times as long.
+        # Plans copy every task several times, and ``dataclasses.replace`` is several times slower than this.
         other = object.__new__(GraphTask)
         vars(other).update(vars(self), after=tuple(after), stream=stream or self.stream)
         return other
@@ -148,7 +149,7 @@ class StepGraph:
         return tuple(map(tuple, dependents))
 
 
-# For earlier releases, compat/legacy_mixins.py adds members.
+# compat/legacy_mixins.py adds members to support code written for earlier releases.
 class GraphBuilder:
     """Builder that converts the operations of a training step to a graph of tasks on CUDA-like streams."""
 
@@ -212,7 +213,8 @@ class GraphBuilder:
                 stream_name = compute
             else:
                 stream_name = f"sleep {task_items[0].place[1]}"  # sleeps and messages of one wave run concurrently
-            ops, places = tuple(item.op for item in task_items), tuple(item.place for item in task_items)
+            ops = tuple(item.op for item in task_items)
+            places = tuple(item.place for item in task_items)
             self._append_task(ops, places, stream_name, after, task_items[0].share, beside=compute != COMPUTE)
         ends = tuple(range(first, len(self._tasks)))
         if not decodes:
@@ -229,9 +231,11 @@ class GraphBuilder:
         beside: bool = False,
         coded: Sequence[CollectiveOp] = (),
     ) -> int:
-        number, first_op = len(self._tasks), ops[0]
+        number = len(self._tasks)
+        first_op = ops[0]
         has_own_stream = isinstance(first_op, ComputeOp) and stream != COMPUTE
-        stream_name, first = private_stream(stream, number) if has_own_stream else stream, False
+        stream_name = private_stream(stream, number) if has_own_stream else stream
+        first = False
         communicates = isinstance(first_op, CollectiveOp) and first_op.purpose != DIAGNOSTIC
         if isinstance(first_op, CollectiveOp) and communicates:
             first = (first_op.axis, first_op.op) not in self._kinds

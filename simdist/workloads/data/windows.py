@@ -34,11 +34,14 @@ class WindowSampler:
     """
 
     def __init__(self, corpus: Corpus, context: int, batch: int, seed: int, device: torch.device) -> None:
-        self.sha256, self.notes = corpus.sha256, corpus.notes
+        self.sha256 = corpus.sha256
+        self.notes = corpus.notes
         self.examples = len(corpus.training) - context
         self._corpus = corpus
         self._window = np.arange(context + 1)
-        self._batch, self._seed, self._device = batch, seed, device
+        self._batch = batch
+        self._seed = seed
+        self._device = device
 
     def batch(self, slot: int, step: int) -> Tensor:
         """Return batch number ``slot`` (one per worker and micro-batch) of ``step``, as windows at random offsets."""
@@ -65,7 +68,8 @@ class WindowSampler:
         Raises:
             InputError: If the validation split has too few distinct windows.
         """
-        context, required = len(self._window) - 1, batches * VALIDATION_BATCH
+        context = len(self._window) - 1
+        required = batches * VALIDATION_BATCH
         held_out = self._corpus.validation
         available = len(held_out) - context
         if available < required:
